@@ -9,8 +9,8 @@
 //! * A minority of the servers may be down or have a stale key. All calls reach the same servers.
 //! * The winner keeps the lock. There is no time, so no call gives up because the others are slow.
 //! * An operator's `force_release` may reach each server once, at any time. A call that it takes a
-//!   key from after the server last confirmed it, in the round that wins or later, does not count as
-//!   a winner. Such a call is the holder that was force-released.
+//!   key from after the server last confirmed it, in the round that wins or later, does not count
+//!   as a winner. Such a call is the holder that was force-released.
 
 use stateright::{Checker, Model, Property};
 

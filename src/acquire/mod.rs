@@ -442,7 +442,8 @@ impl Drop for Contender<'_> {
         // on another connection. The backend keeps track of such requests.
         if !self.local.has_lock {
             self.undo_requests();
-            // A call that is cancelled before its `outage_limit` has no error that could be counted.
+            // A call that is cancelled before its `outage_limit` has no error that could be
+            // counted.
             let command_timeout = self.core.settings.command_timeout;
             if metrics::ENABLED && self.retry_budget.is_in_outage(command_timeout) {
                 record(Measurement::Problem(Problem::Outage));

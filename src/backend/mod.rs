@@ -114,8 +114,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
         self.acquire(claim, fences, timeout)
     }
 
-    /// Returns the rank for a new call that may give up soon, if [`try_acquire`](Self::try_acquire) needs
-    /// one.
+    /// Returns the rank for a new call that may give up soon, if [`try_acquire`](Self::try_acquire)
+    /// needs one.
     fn new_rank(&self) -> Option<Rank> {
         None
     }
@@ -126,8 +126,9 @@ pub(crate) trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// Returns how long to wait before reporting that [`try_acquire`](Self::try_acquire) refused the
-    /// claim, if another attempt right away would get in the way of the call that is about to win.
+    /// Returns how long to wait before reporting that [`try_acquire`](Self::try_acquire) refused
+    /// the claim, if another attempt right away would get in the way of the call that is about to
+    /// win.
     fn pause_after_refusal(&self, _claim: &Claim) -> Option<Duration> {
         None
     }

@@ -174,7 +174,8 @@ impl RetryBudget {
         self.failing_since.map(|since| since.elapsed())
     }
 
-    /// Returns whether requests are failing for longer than it takes to replace a broken connection.
+    /// Returns whether requests are failing for longer than it takes to replace a broken
+    /// connection.
     pub(crate) fn is_in_outage(&self, command_timeout: Duration) -> bool {
         let is_silent = |since: Instant| since.elapsed() >= command_timeout;
         self.failing_since.is_some()

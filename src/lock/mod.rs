@@ -241,20 +241,20 @@ impl Lock {
     ///
     /// # Timing on a quorum
     ///
-    /// A lock that is held is refused in one round trip, or in two if a server has a key that is not
-    /// the holder's. If several callers ask for a free lock at the same time, they can split the
-    /// vote of a [quorum](crate::Locker::quorum):
+    /// A lock that is held is refused in one round trip, or in two if a server has a key that is
+    /// not the holder's. If several callers ask for a free lock at the same time, they can split
+    /// the vote of a [quorum](crate::Locker::quorum):
     ///
     /// * The callers that lose return `None` after two to three round trips, or a few more if a
-    ///   server is silent. They pause for one round trip, so that a caller that polls does not get in
-    ///   the winner's way.
+    ///   server is silent. They pause for one round trip, so that a caller that polls does not get
+    ///   in the winner's way.
     /// * The winner keeps asking until the others have released their votes. This usually takes two
     ///   to three round trips if they only try once, and can take dozens if many hosts poll for the
     ///   lock. In that case, prefer [`lock`](Self::lock), which waits in a fair queue.
     /// * While a server is down, a call can wait for half a second for a caller that has a short
     ///   time limit. It waits for up to 2 s if the key of a crashed caller or of a later holder
-    ///   prevents a majority, or for up to [`command_timeout`](crate::Builder::command_timeout) if a
-    ///   server stops responding during the call.
+    ///   prevents a majority, or for up to [`command_timeout`](crate::Builder::command_timeout) if
+    ///   a server stops responding during the call.
     ///
     /// # Errors
     ///

@@ -253,11 +253,11 @@ impl Locker {
     ///   slower](Lock::try_lock). All of them can still fail if one caller
     ///   crashes, is cancelled, or runs a version before 0.3.2.
     /// * A host that polls with a wrong clock can keep a holder from restoring its key on a server
-    ///   that has lost it. The holder then loses the lock if it has no majority without that server.
-    ///   This requires that the poller's clock shows a time before the holder's call, so keep the
-    ///   clocks synchronized. It only affects a lock that was requested by `try_lock`, or with at
-    ///   most 2 s of a time limit left, even if it was then [handed over](Lock::handover_for) to
-    ///   another task.
+    ///   that has lost it. The holder then loses the lock if it has no majority without that
+    ///   server. This requires that the poller's clock shows a time before the holder's call, so
+    ///   keep the clocks synchronized. It only affects a lock that was requested by `try_lock`, or
+    ///   with at most 2 s of a time limit left, even if it was then [handed
+    ///   over](Lock::handover_for) to another task.
     /// * While stale keys and unreachable servers together leave no majority, the lock is reported
     ///   as taken, because such a key cannot be told apart from a holder's.
     ///

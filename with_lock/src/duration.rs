@@ -22,7 +22,8 @@ pub(crate) fn parse(text: &str) -> Result<Duration, &'static str> {
     Duration::try_from_secs_f64(seconds).map_err(|_| "the duration is too long")
 }
 
-/// Like [`parse`], but rejects zero, because users of `timeout(1)` would expect it to mean "no limit".
+/// Like [`parse`], but rejects zero, because users of `timeout(1)` would expect it to mean "no
+/// limit".
 pub(crate) fn parse_limit(text: &str) -> Result<Duration, &'static str> {
     match parse(text)? {
         Duration::ZERO => Err("the limit must not be zero; omit the option for no limit"),

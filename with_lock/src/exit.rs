@@ -26,7 +26,8 @@ pub(crate) const CANNOT_RUN: u8 = 126;
 /// The command was not found.
 pub(crate) const NOT_FOUND: u8 = 127;
 
-/// Phrases in the library's messages that refer to its Rust API, each with its command-line equivalent.
+/// Phrases in the library's messages that refer to its Rust API, each with its command-line
+/// equivalent.
 const RUST_ADVICE: &[(&str, &str)] = &[
     ("connect with `Locker::cluster`", "use --cluster"),
     ("connect with `Locker::sentinel`", "use --sentinel MASTER"),
@@ -137,7 +138,8 @@ fn describe_cause(cause: &(dyn std::error::Error + 'static)) -> String {
                 detail.trim_end_matches('.')
             )
         }
-        // A quorum separates its servers' replies with semicolons, and some replies end in a period.
+        // A quorum separates its servers' replies with semicolons, and some replies end in a
+        // period.
         _ => in_command_line_terms(cause.to_string()).replace(".; ", "; "),
     }
 }

@@ -155,8 +155,8 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "terminated" or
-    /// "killed", for use in a message.
+    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "terminated"
+    /// or "killed", for use in a message.
     pub(crate) async fn stop(&mut self, grace: Duration) -> &'static str {
         self.job.processes.terminate();
         if timeout(grace, self.wait_for_all()).await.is_ok() {

@@ -186,8 +186,8 @@ impl WatchedJob {
         Report::AllEnded
     }
 
-    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "terminated" or
-    /// "killed", for use in a message.
+    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "terminated"
+    /// or "killed", for use in a message.
     async fn end(&mut self, grace: Duration) -> &'static str {
         if !grace.is_zero() {
             // Compute the deadline first, because the time spent scanning for processes also uses

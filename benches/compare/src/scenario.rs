@@ -372,7 +372,8 @@ impl Scale {
         entries.into()
     }
 
-    /// The loads of a semaphore that has room for half of its tasks, or just enough for all of them.
+    /// The loads of a semaphore that has room for half of its tasks, or just enough for all of
+    /// them.
     fn semaphore(self) -> Vec<Entry> {
         let entries = [(16, 20), (16, 40), (256, 640)].map(|(tasks, limit)| {
             let mut case = self.case(1, &[Redlease]);

@@ -28,8 +28,8 @@
 //! # Limitations
 //!
 //! * A contender yields without checking that the earlier one goes on to win. All can therefore
-//!   fail if the earlier one is cancelled, crashes, cannot reach the same servers, or runs a version
-//!   before 0.3.2.
+//!   fail if the earlier one is cancelled, crashes, cannot reach the same servers, or runs a
+//!   version before 0.3.2.
 //! * New calls do not pause before their first round. The number of rounds that the earliest call
 //!   needs therefore grows with the number of hosts that poll.
 //! * A holder keeps its rank. If its key is only on a minority of the servers that reply, a call
