@@ -479,7 +479,9 @@ impl Drop for Holder {
                 ReleaseStep::HandedOver => {}
                 ReleaseStep::Release(removed) | ReleaseStep::EndTurn(removed) => self.end(removed),
                 ReleaseStep::KeepOrPassOn { .. } => {
-                    panic!("K8: a claim that was just kept must not need another keep request")
+                    panic!(
+                        "K8: after Redis reported no waiters, the release must not ask for them again"
+                    )
                 }
             },
         }
