@@ -459,6 +459,21 @@ async fn a_long_wait_is_counted_while_the_call_is_still_waiting() {
     .await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_time_for_which_a_lock_is_held_is_not_a_wait() {
+    with_new_recorder(async |metrics| {
+        let lock = Locker::in_memory().mutex("k");
+        let _guard = lock.lock().await.unwrap();
+        sleep(11 * SECOND).await;
+        timeout(SECOND, lock.lock()).await.unwrap_err();
+        assert_eq!(problems(metrics), NO_PROBLEMS, "the call only waited 1 s");
+        let _follower = lock.campaign();
+        sleep(30 * SECOND).await;
+        assert_eq!(problems(metrics), NO_PROBLEMS, "a campaign may wait");
+    })
+    .await;
+}
+
 /// A timer in the waiting call would panic here, and would advance a paused clock.
 #[tokio::test]
 async fn counting_long_waits_needs_no_timer_in_the_caller() {

@@ -114,7 +114,9 @@ impl KeyRecord {
     fn first_arrival(&self) -> Option<Instant> {
         let is_call = |user: &&Arc<LocalUser>| !user.options.is_campaign;
         let first_in_process = self.waiters.iter().find(is_call);
-        let calls = self.contenders().filter(is_call).chain(first_in_process);
+        // A holder keeps its turn, but is no longer waiting.
+        let contenders = self.contenders().filter(|user| user.is_contending());
+        let calls = contenders.filter(is_call).chain(first_in_process);
         calls.map(|user| user.arrived).min()
     }
 
