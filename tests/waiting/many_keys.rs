@@ -53,7 +53,10 @@ async fn assert_wait_limit_covers_all_keys(far: &Locker, near: &Locker) {
     let one_after_another = DELAY * 200;
     let lock = far.all(&keys);
     let (guard, took) = try_within_limit(&lock).await;
-    assert!(took < one_after_another, "{took:?}");
+    assert!(
+        took < one_after_another,
+        "the keys must be requested concurrently, but it took {took:?}"
+    );
     let guard = guard.expect("the lock should be acquired, because all of its keys are free");
     assert!(guard.keys().eq(&keys));
     let token = guard.fencing_token();
@@ -66,7 +69,10 @@ async fn assert_wait_limit_covers_all_keys(far: &Locker, near: &Locker) {
     );
     let (guard, took) = try_within_limit(&lock).await;
     assert!(guard.is_none());
-    assert!(took < one_after_another, "{took:?}");
+    assert!(
+        took < one_after_another,
+        "the keys must be requested concurrently, but it took {took:?}"
+    );
     until_released(&lock).await;
 }
 

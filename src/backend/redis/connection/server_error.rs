@@ -160,6 +160,8 @@ impl ServerError {
             Some("OOM") => Self::Temporary(TemporaryState::OutOfMemory),
             Some("TRYAGAIN") => Self::Temporary(TemporaryState::SlotMoving),
             Some("CLUSTERDOWN") => Self::Temporary(TemporaryState::ClusterDown),
+            // Hundreds of these can arrive together, so do not search them for every phrase.
+            Some("NOSCRIPT") => Self::Unknown,
             _ => Self::parse_text(error),
         }
     }
