@@ -50,8 +50,9 @@
 //!    waiter.
 //! 5. A waiter that gives up sends `leave`, which passes the lock on if it was granted in the
 //!    meantime. The process also sends `leave` when it receives a grant for one of its former
-//!    waiters that no task is waiting for or holding any more. For each key, it remembers the last
-//!    few hundred such values for 3 s, and it ignores grants for any other value.
+//!    waiters that no task is waiting for, holding or releasing any more. For each key, it
+//!    remembers the last few hundred such values for 3 s, and it ignores grants for any other
+//!    value.
 //! 6. The first waiter in the queue also asks again when the holder's PTTL has elapsed, and when
 //!    Redis reports a change to the lock key. The other waiters do neither. Changes to a shared
 //!    lock are not reported, so its first waiter asks again when the next lease expires.
@@ -86,7 +87,8 @@
 //! * **G6 A delayed heartbeat is harmless.** If a heartbeat runs after its waiter has left, it puts
 //!   the waiter back in the queue, where it is skipped once its waiter TTL has elapsed. If it is
 //!   granted the lock before then, step 5 passes the lock on immediately. If the process no longer
-//!   remembers the value, the key expires after one waiter TTL instead.
+//!   remembers the value, or has a guard for it that lost its lease and has not been dropped, the
+//!   key can stay locked for one waiter TTL instead.
 //!
 //! The model in `models/src/queue_model/` checks these invariants exhaustively.
 

@@ -89,6 +89,11 @@ impl Claim {
         self.was_held.load(Ordering::Relaxed)
     }
 
+    /// Returns whether the claim has had a lease, and no release of it has received a reply.
+    pub(crate) fn is_unreleased(&self) -> bool {
+        self.was_held() && !self.cleanup.lock().has_reply()
+    }
+
     /// Returns the weight that the store should have recorded while the claim holds the lock.
     pub(crate) fn weight(&self) -> u64 {
         match self.kind.demand() {

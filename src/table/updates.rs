@@ -224,6 +224,12 @@ impl PushListener for LockTable {
             && !record.held.iter().any(is_its_holder)
         {
             drop(record);
+            // The message may be a late one for a lease that `unlock` or `into_lease` has just
+            // removed. Passing the lock on could overtake their request, which would then report a
+            // loss. A late heartbeat that caused a new grant is undone when the guard ends (G6).
+            if claim.is_unreleased() {
+                return;
+            }
             self.orphaned_grants.lock().push(claim);
             self.schedule.due_earlier.notify_one();
         }

@@ -43,6 +43,8 @@
 //! * More dead waiters or expired holders than one call removes, running out of memory, and server
 //!   restarts. `force_release` and `hold_at_least` are compared with the scripts, but are not part
 //!   of the search.
+//! * That a process ignores a grant for a former holder until its release has a reply. The effect
+//!   is the same as that of a lost message, which is modelled.
 //! * A second acquisition by the same process. It has a new value, so it counts as a separate
 //!   client.
 //!

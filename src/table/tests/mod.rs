@@ -355,7 +355,8 @@ impl User {
 
     pub(super) fn win_with(mut self, value: &str, fences: u64) -> Holder {
         self.is_done = true;
-        let claim = self.f.claim(value);
+        let queued = self.waiter.queued().filter(|claim| *claim.value == *value);
+        let claim = queued.unwrap_or_else(|| self.f.claim(value));
         let granted = GrantedClaim {
             deadline: claim.deadline(self.f.clock.now()),
             fences: Fences {

@@ -2,6 +2,7 @@
 //! replying.
 
 use super::*;
+use crate::backend::cleanup_plan::Event;
 use crate::backend::{Grant, PushListener};
 use crate::error::{Cause, Fault};
 
@@ -200,14 +201,22 @@ fn p6_a_grant_for_a_foreign_value_is_ignored() {
 }
 
 #[test]
-fn a_duplicate_grant_is_not_passed_on_while_the_lock_is_held() {
+fn a_duplicate_grant_is_not_passed_on_while_the_lock_is_held_or_being_released() {
     let f = Fixture::new();
     let contender = f.first();
-    contender.queue("v");
+    let claim = contender.queue("v");
     let holder = contender.win();
     f.table.granted(grant(&f, "v"));
     assert!(f.table.take_orphaned_grants().is_empty());
     drop(holder);
+    f.table.granted(grant(&f, "v"));
+    assert!(
+        f.table.take_orphaned_grants().is_empty(),
+        "a grant must not be passed on ahead of the holder's own release or transfer"
+    );
+    _ = claim.cleanup.lock().on(Event::ReleaseReplied {
+        remaining_min_hold: None,
+    });
     f.table.granted(grant(&f, "v"));
     assert_eq!(
         f.table.take_orphaned_grants().len(),

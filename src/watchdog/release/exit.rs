@@ -137,7 +137,7 @@ fn warn_about_unreleased_keys(flushes: Vec<Flush>, timeout: Duration) {
     let warnings = WaitGroup::new();
     for Flush { core, mut claims } in flushes {
         claims.retain(|claim| core.exit_wait.contains(claim));
-        claims.retain(|claim| claim.was_held() && !claim.cleanup.lock().has_reply());
+        claims.retain(|claim| claim.is_unreleased());
         if claims.is_empty() {
             continue;
         }
