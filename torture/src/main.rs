@@ -67,9 +67,9 @@ struct Arguments {
     servers: usize,
     /// Kind of Redis deployment to test [default: server, or quorum if --servers is 3 or 5]
     ///
-    /// Sentinel and Cluster have additional faults, such as failovers (see --list). They do not
-    /// support faults in the connection between a worker and a server. A failover only counts as
-    /// safe if the new master has every write that the old one acknowledged.
+    /// With Sentinel or Cluster, the test can also inject failovers (see --list), but not network
+    /// faults between workers and servers. It only requires mutual exclusion across a failover if
+    /// the new master has every write that the old one acknowledged.
     #[arg(long)]
     engine: Option<Engine>,
     /// Kinds of lock to test, separated by commas. The test's six keys are divided among them
@@ -85,9 +85,9 @@ struct Arguments {
     /// "mix" injects the safe faults, two at a time. A safe fault must never give a lock two
     /// holders.
     ///
-    /// "unsafe" injects the faults that make Redis lose locks, to show that this test detects two
-    /// holders. It leaves out "lag", because that fault needs the fencing counters in Redis to
-    /// survive.
+    /// "unsafe" injects faults that make Redis lose locks, to confirm that the test notices when a
+    /// lock has two holders. Run the fault "lag" separately, because it relies on fencing counters
+    /// that the other unsafe faults erase.
     ///
     /// Neither "mix" nor "unsafe" includes "clock-rate" or "clock-step", which need Debian's
     /// faketime package.

@@ -27,7 +27,7 @@ pub enum Primitive {
     ReadersWriters,
     /// A semaphore with 4 permits. Each acquire takes 1 to 3 of them.
     Permits,
-    /// A lock on two or three keys in random order, which competes with single-key mutexes.
+    /// A multi-key lock (`Locker::all`) on two or three keys, which are also used by mutexes.
     All,
 }
 

@@ -18,10 +18,13 @@ pub const PAST_GRACE: Duration = Duration::from_millis(3100);
 pub struct Protection {
     /// Make each lock wait for this many of the master's 2 replicas (sets `wait_for_replicas`)
     ///
-    /// With 2, no failover may give a lock two holders. With 1, that only applies to failovers in
-    /// which the master loses both replicas at the same time and the more up-to-date one is
-    /// promoted. Using 1 is the stricter test, because the new master can then grant locks before
-    /// the old master has rejoined as a replica.
+    /// With 2, every failover must preserve mutual exclusion.
+    ///
+    /// With 1, a failover only has to preserve it if both replicas are disconnected from the master
+    /// at once, and the more up-to-date one is promoted.
+    ///
+    /// Prefer 1, which checks more: the new master can grant locks right away. With 2, it has to
+    /// wait until the old master has rejoined as a replica.
     #[arg(long, default_value_t = 0, value_name = "COUNT",
           value_parser = clap::value_parser!(u16).range(..=i64::from(REPLICAS)))]
     pub replicas: u16,

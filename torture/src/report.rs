@@ -110,7 +110,7 @@ impl Outcome {
         } else if self.findings.leaders.terms == 0 {
             Some("no worker was ever elected leader".to_owned())
         } else if is_covered && unsafe_faults_during_holds == 0 {
-            Some("no fault that loses keys began while a lock was held".to_owned())
+            Some("none of the data-loss faults was injected while a lock was held".to_owned())
         } else if is_covered && holds_after < MIN_HOLDS_AFTER {
             Some(format!(
                 "only {holds_after} locks were acquired after the last fault"
@@ -193,8 +193,7 @@ impl Outcome {
             findings.long_holds
         );
         println!(
-            "locks checked to stay taken for the time given to hold_at_least() or \
-             unlock_after(): {}",
+            "locks whose minimum hold time (hold_at_least() or unlock_after()) was checked: {}",
             findings.min_holds
         );
         println!(
@@ -206,7 +205,8 @@ impl Outcome {
             findings.losses
         );
         println!(
-            "locks reported as expired while Redis still had the key, per 1000 acquired: {:.2}",
+            "locks that the holder considered expired although the key was still in Redis, per \
+             1000 acquired: {:.2}",
             findings.false_losses as f64 * 1000.0 / findings.holds.max(1) as f64
         );
         if plan.servers > 1 {
@@ -223,11 +223,11 @@ impl Outcome {
         }
         if plan.loses_keys() {
             println!(
-                "faults that can make Redis lose keys and began while a lock was held: {}",
+                "data-loss faults injected while a lock was held: {}",
                 findings.unsafe_faults_during_holds
             );
             println!(
-                "locks acquired after the last fault that can make Redis lose keys: {}",
+                "locks acquired after the last data-loss fault: {}",
                 findings.holds_after
             );
         }
@@ -263,19 +263,19 @@ impl Outcome {
     fn print_timing(&self) {
         let findings = &self.findings;
         println!(
-            "last time that is_lost() returned false for an expiring lock, in the worst case: {}",
+            "when a holder last considered its lock valid, in the worst case: {}",
             relative_to_expiry(findings.least_margin.map(|margin| -margin))
         );
         println!(
-            "number of lost locks whose notification was timed: {}",
+            "expired locks for which the timing of lost() was measured: {}",
             findings.tokens
         );
         println!(
-            "slowest notification of a lost lock: {}",
+            "when lost() fired, in the worst case: {}",
             relative_to_expiry(findings.latest_token)
         );
         println!(
-            "slowest notification of a lost lock, not counting time the process was paused: {}",
+            "when lost() would have fired without process pauses, in the worst case: {}",
             relative_to_expiry(findings.latest_token_net)
         );
         println!(
@@ -283,8 +283,8 @@ impl Outcome {
             millis(findings.longest_idle)
         );
         println!(
-            "long waits for a read-write lock or semaphore: {}, of which {} could be checked for \
-             FIFO order",
+            "long waits for a read-write lock or semaphore: {}, of which {} were checked for FIFO \
+             order",
             findings.long_waits, findings.checked_waits
         );
         println!(
@@ -355,12 +355,12 @@ impl Outcome {
 /// Describes a wait mode, given its name in the history.
 fn describe_wait(mode: &str) -> &str {
     match mode {
-        "lock" => "calls to lock()",
+        "lock" => "calls to lock() without a timeout",
         "try-lock" => "calls to try_lock()",
         "try-lock-for" => "calls to try_lock_for()",
         "cancelled" => "calls to lock() with a random timeout of up to 300 ms",
         "cancelled-early" => "calls to lock() with a random timeout of up to 3 ms",
-        "own-runtime" => "calls to try_lock_for() on a temporary tokio runtime",
+        "own-runtime" => "calls to try_lock_for() on a tokio runtime that shuts down afterwards",
         other => other,
     }
 }
@@ -371,10 +371,10 @@ fn describe_end(end: &str) -> &str {
         "dropped" => "locks released by dropping the guard",
         "panicked" => "locks released by a deliberate panic in the holder's task",
         "released" => "locks released with unlock()",
-        "release-cut-short" => "locks released with unlock() under a random timeout of up to 3 ms",
+        "release-cut-short" => "calls to unlock() with a random timeout of up to 3 ms",
         "left-taken" => "locks released after a delay, with unlock_after()",
         "forgotten" => "locks whose guard was deliberately leaked with mem::forget()",
-        "aborted" => "locks whose holder deliberately aborted its process",
+        "aborted" => "locks held by a worker that deliberately crashed with abort()",
         other => other,
     }
 }

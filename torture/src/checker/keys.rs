@@ -215,8 +215,8 @@ impl<'a> Checker<'a> {
             if noticed > allowed {
                 let (key, late) = (claim.key, millis((noticed - allowed) as i64));
                 self.violation(format!(
-                    "P4: key {key}: the lease was lost, but lost() fired {late:.1} ms too late or \
-                     not at all"
+                    "P4: key {key}: the lock was lost, but lost() had still not fired {late:.1} ms \
+                     after the deadline for reporting it"
                 ));
             }
         }
@@ -415,7 +415,7 @@ mod tests {
             let fired = |at| Scenario::new().claim(lost(reason).fired(at));
             fired(315).assert_no_violation();
             fired(316).assert_violation(
-                "P4: key 0: the lease was lost, but lost() fired 1.0 ms too late",
+                "P4: key 0: the lock was lost, but lost() had still not fired 1.0 ms after",
             );
             fired(316).pause(0, (290, 296)).assert_no_violation();
         }

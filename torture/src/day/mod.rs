@@ -29,8 +29,7 @@ pub struct Arguments {
     setup: Setup,
     /// How long a server stays down during a restart
     ///
-    /// Sentinels try to reconnect once a second. With a value of 1000, they can therefore fail over
-    /// just as the restarted master comes back.
+    /// Use 1000 to test the race in which Sentinel starts a failover just as the master comes back.
     #[arg(long, default_value_t = 500, value_name = "MILLISECONDS")]
     absence: u64,
 }
