@@ -8,6 +8,7 @@ use crate::faults::Class;
 use crate::history::MS;
 use crate::minority::Minority;
 use crate::plan::Plan;
+use crate::primitive::Primitive;
 use crate::resource::Tally;
 use crate::versions::{self, Shares};
 use crate::workers::Usage;
@@ -153,7 +154,11 @@ impl Outcome {
             Engine::Sentinel => "Redis Sentinel".to_owned(),
             Engine::Cluster => "Redis Cluster".to_owned(),
         };
-        let primitives: Vec<_> = plan.primitives.iter().map(|one| one.name()).collect();
+        let describe = |primitive: &Primitive| match primitive {
+            Primitive::All => "multi-key (\"all\")",
+            other => other.name(),
+        };
+        let primitives: Vec<_> = plan.primitives.iter().map(describe).collect();
         let options = match plan.protection.to_args().join(" ") {
             options if options.is_empty() => "none".to_owned(),
             options => options,
@@ -263,7 +268,7 @@ impl Outcome {
     fn print_timing(&self) {
         let findings = &self.findings;
         println!(
-            "when a holder last considered its lock valid, in the worst case: {}",
+            "latest time that is_lost() still returned false, relative to the key's expiry: {}",
             relative_to_expiry(findings.least_margin.map(|margin| -margin))
         );
         println!(
@@ -271,11 +276,12 @@ impl Outcome {
             findings.tokens
         );
         println!(
-            "when lost() fired, in the worst case: {}",
+            "latest time that lost() fired, relative to the key's expiry: {}",
             relative_to_expiry(findings.latest_token)
         );
         println!(
-            "when lost() would have fired without process pauses, in the worst case: {}",
+            "latest time that lost() fired, relative to the key's expiry and excluding process \
+             pauses: {}",
             relative_to_expiry(findings.latest_token_net)
         );
         println!(
@@ -385,7 +391,7 @@ fn relative_to_expiry(nanos: Option<i64>) -> String {
         return "not measured in this run".to_owned();
     };
     let side = if nanos > 0 { "after" } else { "before" };
-    format!("{} {side} the key expired", millis(nanos.unsigned_abs()))
+    format!("{} {side} expiry", millis(nanos.unsigned_abs()))
 }
 
 fn millis(nanos: u64) -> String {
@@ -449,8 +455,8 @@ mod tests {
     #[test]
     fn a_time_is_described_as_before_or_after_the_expiry() {
         let describe = |millis: i64| relative_to_expiry(Some(millis * MS as i64));
-        assert_eq!(describe(-3), "3.0 ms before the key expired");
-        assert_eq!(describe(2), "2.0 ms after the key expired");
+        assert_eq!(describe(-3), "3.0 ms before expiry");
+        assert_eq!(describe(2), "2.0 ms after expiry");
     }
 
     #[test]
