@@ -188,6 +188,11 @@ impl Fault {
         )
     }
 
+    /// Returns `true` if the fault closes the workers' connections to servers that stay up.
+    pub fn closes_connections(self) -> bool {
+        matches!(self, Self::Reset | Self::Refuse | Self::ClientKill)
+    }
+
     /// Returns `true` if fencing only tolerates this fault as long as the counters are not lost.
     pub fn needs_counters(self) -> bool {
         matches!(self, Self::Lag)

@@ -46,13 +46,18 @@ impl Disruptions {
         let mut of_lanes = Vec::new();
         let mut unsafe_faults = Vec::new();
         for fault in &record.disturbances {
-            let span = (fault.from, fault.until);
+            let known = Fault::ALL.iter().copied().find(|f| f.name() == fault.name);
+            let mut span = (fault.from, fault.until);
+            if known.is_some_and(Fault::closes_connections) {
+                // Unlike a short pause, this makes requests fail, and reconnecting backs off.
+                span.1 = span.1.max(fault.from + MIN_HARMFUL_PAUSE);
+            }
             match fault.lane {
                 Some(lane) => of_lanes.push((lane, span)),
                 None => all.push(span),
             }
-            let is_unsafe = |f: &&Fault| f.name() == fault.name && f.class() == Class::Unsafe;
-            unsafe_faults.extend(Fault::ALL.iter().find(is_unsafe).map(|&f| (f, span)));
+            let unsafe_fault = known.filter(|f| f.class() == Class::Unsafe);
+            unsafe_faults.extend(unsafe_fault.map(|f| (f, span)));
         }
         for life in &record.lives {
             of_lanes.extend(life.until.map(|until| (life.lane, (until, until))));

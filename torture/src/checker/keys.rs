@@ -594,6 +594,17 @@ mod tests {
     }
 
     #[test]
+    fn p10_a_closed_connection_can_delay_the_release_but_a_short_pause_cannot() {
+        let stays_after = |fault| {
+            let scenario = Scenario::new().claim(wait(0, (90, 101)));
+            let scenario = scenario.sees(Some(value(0, 1)), (100, 700));
+            scenario.fault(fault, None, (80, 120))
+        };
+        stays_after("client-kill").assert_no_violation();
+        stays_after("freeze").assert_violation("P9, P10");
+    }
+
+    #[test]
     fn p10_consecutive_faults_do_not_keep_extending_the_bound() {
         let mut scenario = Scenario::new().claim(hold(0, 1, (100, 200)).ended(200, "dropped"));
         for beginning in (150..4000).step_by(400) {
