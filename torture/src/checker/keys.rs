@@ -29,7 +29,7 @@ impl<'a> Checker<'a> {
         let Some(value) = run.value.as_deref() else {
             return;
         };
-        let limit = self.must_be_gone(key, value, run.first.0);
+        let limit = self.must_be_gone(key, value, run);
         if run.last > limit && self.is_unaffected(key, value, run) {
             self.violation(format!(
                 "P9, P10: key {key} stayed locked {} ms too long after its owner was done with it, \
@@ -66,16 +66,17 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Returns the time by which a value that was observed at `seen` must be gone.
-    fn must_be_gone(&self, key: usize, value: &str, seen: u64) -> u64 {
+    /// Returns the time by which the value that was observed in `run` must be gone.
+    fn must_be_gone(&self, key: usize, value: &str, run: &ValueRun) -> u64 {
         let ttl = TTLS[key] * MS;
         let claims = || self.claims_of(key, value);
         let ends = claims().filter_map(|claim| self.end_of(claim));
-        // No guard had this value: the acquire was cancelled, or was granted the lock after it
-        // stopped waiting.
-        let end = ends
-            .max()
-            .unwrap_or_else(|| self.given_up(key, value, seen));
+        // No guard had this value: the acquire was cancelled, was granted the lock after it stopped
+        // waiting, or continued with another value.
+        let end = ends.max().unwrap_or_else(|| {
+            self.given_up(key, value, run.first.0)
+                .max(self.renewed_by_waiter(key, value, run))
+        });
         let limit = end + SLACK;
         // A delayed request may still run and reset the key's TTL.
         let lane = claims().next().map(|claim| claim.lane).or(lane_of(value));
@@ -130,6 +131,21 @@ impl<'a> Checker<'a> {
             _ => claim.gave_up.filter(|at| in_time.contains(at)),
         });
         ends.max().unwrap_or(seen)
+    }
+
+    /// Returns when a waiter last renewed this value, or 0 if none can have done so. On a quorum, a
+    /// waiter renews the queue server's vote for as long as its turn lasts.
+    fn renewed_by_waiter(&self, key: usize, value: &str, run: &ValueRun) -> u64 {
+        let lane = lane_of(value);
+        let renewed = run.expires.saturating_sub((TTLS[key] * MS).max(WAITER_TTL));
+        let waits = self.record.claims.iter().filter(|claim| claim.key == key);
+        let waits = waits.filter(|claim| Some(claim.lane) == lane && claim.called <= run.first.1);
+        let ends = waits.map(|claim| {
+            let got = claim.guard.as_ref().map(|guard| guard.got);
+            let end = got.or(claim.gave_up);
+            end.unwrap_or_else(|| self.life_end(claim))
+        });
+        ends.max().map_or(0, |end| end.min(renewed))
     }
 
     /// Returns `true` if no unsafe fault can have affected the value.
@@ -591,6 +607,22 @@ mod tests {
         stays(5000)
             .fault("freeze", None, (502, 4900))
             .assert_violation("P9, P10");
+    }
+
+    #[test]
+    fn p10_a_waiter_may_keep_a_vote_for_as_long_as_it_renews_it() {
+        // The waiter later gets the lock with another value.
+        let stays = |got, until, expires| {
+            let scenario = Scenario::new().claim(hold(0, 2, (got, got + 50)).called(90));
+            scenario.sees_until(Some(value(0, 1)), (100, until), expires)
+        };
+        // The last renewal was at 400.
+        stays(2000, 800, 900).assert_no_violation();
+        stays(2000, 801, 900).assert_violation("P9, P10");
+        // The key was never renewed.
+        stays(2000, 501, 600).assert_violation("P9, P10");
+        // The key was renewed after the wait had ended.
+        stays(200, 601, 900).assert_violation("P9, P10");
     }
 
     #[test]
