@@ -243,6 +243,8 @@ impl<'a> Checker<'a> {
     fn pause_around(&self, lane: usize, moment: u64, until: u64) -> u64 {
         // The part of a pause that came after `moment`.
         let mut over_it = 0;
+        // A thread can lose the CPU several times before it gets to the event.
+        let mut in_between = 0;
         // On a busy machine, threads are delayed at different times, so pauses shortly before and
         // after also count.
         let mut around = 0;
@@ -252,11 +254,13 @@ impl<'a> Checker<'a> {
             }
             if (began..ended).contains(&moment) {
                 over_it = over_it.max(ended - moment);
+            } else if (moment..until).contains(&began) {
+                in_between += ended - began;
             } else {
                 around = around.max(ended - began);
             }
         }
-        over_it + around
+        over_it + in_between + around
     }
 }
 
@@ -435,6 +439,17 @@ mod tests {
             );
             fired(316).pause(0, (290, 296)).assert_no_violation();
         }
+    }
+
+    #[test]
+    fn p4_pauses_between_the_loss_and_the_cancellation_add_up() {
+        let fired = |at| {
+            let lost = hold(0, 1, (100, 290)).lost(300, "expired");
+            let scenario = Scenario::new().claim(lost.fired(at));
+            scenario.pause(0, (301, 311)).pause(0, (311, 321))
+        };
+        fired(335).assert_no_violation();
+        fired(336).assert_violation("P4");
     }
 
     #[test]
