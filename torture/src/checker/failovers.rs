@@ -54,9 +54,18 @@ impl Checker<'_> {
         if guards.any(|guard| guard.got < self.end && guard.held >= from) {
             return;
         }
+        // A key can outlast its guard, because of a minimum hold, a crash or `mem::forget`.
+        let ended = claims.iter().filter(|claim| {
+            let guard = claim.guard.as_ref();
+            guard.is_some_and(|guard| guard.got < from && guard.ended.is_some())
+        });
+        let ends = ended.filter_map(|claim| self.end_of(claim));
+        let free_from = ends.fold(from, u64::max);
         let waited = |claim: &&Claim| {
             let until = claim.gave_up.unwrap_or_else(|| self.life_end(claim));
-            until.min(self.end).saturating_sub(claim.called.max(from))
+            until
+                .min(self.end)
+                .saturating_sub(claim.called.max(free_from))
         };
         let waiting = || claims.iter().copied().filter(|claim| claim.guard.is_none());
         // A multi-key acquire can hold this key without having a guard yet, while it waits for its
@@ -192,6 +201,19 @@ mod tests {
         assert_eq!(scenario(11_499, 11_233).failed_over(), [""; 0]);
         assert_eq!(scenario(11_500, 11_234).failed_over(), [""; 0]);
         assert_eq!(scenario(11_499, END - 733).failed_over(), [""; 0]);
+    }
+
+    #[test]
+    fn p13_a_wait_does_not_count_while_a_forgotten_guard_may_keep_the_key() {
+        let scenario = |how, until| {
+            let scenario = Scenario::new().fault("takeover", None, (9000, 10_000));
+            let scenario = scenario.claim(hold(0, 1, (11_300, 11_400)).ended(11_400, how));
+            scenario.claim(wait(1, (11_500, until))).failed_over()
+        };
+        // The key may stay for two TTLs, until 12,000.
+        assert_eq!(scenario("forgotten", 12_733), [""; 0]);
+        assert_eq!(scenario("forgotten", 12_734).len(), 1);
+        assert_eq!(scenario("dropped", 12_733).len(), 1);
     }
 
     #[test]

@@ -89,7 +89,7 @@ impl<'a> Checker<'a> {
 
     /// Returns the time by which the value of a claim with a guard must be gone, ignoring
     /// scheduling delays.
-    fn end_of(&self, claim: &Claim) -> Option<u64> {
+    pub(super) fn end_of(&self, claim: &Claim) -> Option<u64> {
         let ttl = TTLS[claim.key] * MS;
         let guard = claim.guard.as_ref()?;
         let life = self.life_end(claim);
