@@ -56,8 +56,9 @@ impl Checker<'_> {
         }
         // A key can outlast its guard, because of a minimum hold, a crash or `mem::forget`.
         let ended = claims.iter().filter(|claim| {
+            let has_crashed = self.life_end(claim) < self.end;
             let guard = claim.guard.as_ref();
-            guard.is_some_and(|guard| guard.got < from && guard.ended.is_some())
+            guard.is_some_and(|guard| guard.got < from && (guard.ended.is_some() || has_crashed))
         });
         let ends = ended.filter_map(|claim| self.end_of(claim));
         let free_from = ends.fold(from, u64::max);
@@ -204,16 +205,25 @@ mod tests {
     }
 
     #[test]
-    fn p13_a_wait_does_not_count_while_a_forgotten_guard_may_keep_the_key() {
-        let scenario = |how, until| {
-            let scenario = Scenario::new().fault("takeover", None, (9000, 10_000));
-            let scenario = scenario.claim(hold(0, 1, (11_300, 11_400)).ended(11_400, how));
-            scenario.claim(wait(1, (11_500, until))).failed_over()
-        };
-        // The key may stay for two TTLs, until 12,000.
-        assert_eq!(scenario("forgotten", 12_733), [""; 0]);
-        assert_eq!(scenario("forgotten", 12_734).len(), 1);
-        assert_eq!(scenario("dropped", 12_733).len(), 1);
+    fn p13_a_wait_does_not_count_while_the_key_may_outlast_its_guard() {
+        let held = || hold(0, 1, (11_300, 11_400));
+        let dropped = || held().ended(11_400, "dropped");
+        // Each case has a claim, when its process exits, and when the key is free.
+        for (claim, exit, free) in [
+            (dropped(), END, 11_500),
+            (dropped().keeps(11_300, 500), END, 11_800),
+            (held().ended(11_400, "forgotten"), END, 12_000),
+            (held(), 11_400, 11_700),
+        ] {
+            let violations = |waited: u64| {
+                let scenario = Scenario::new().fault("takeover", None, (9000, 10_000));
+                let scenario = scenario.claim(claim.clone()).life_of(0, exit);
+                let scenario = scenario.claim(wait(1, (11_500, free + waited)));
+                scenario.failed_over()
+            };
+            assert_eq!(violations(733), [""; 0], "free at {free}");
+            assert_eq!(violations(734).len(), 1, "free at {free}");
+        }
     }
 
     #[test]

@@ -14,6 +14,8 @@ const STALE_LEASE: u64 = 1000 * MS;
 const CLOCK_TOLERANCE: u64 = 100 * MS;
 /// The minimum TTL of a waiter in the queue. It can be granted the lock until that TTL expires.
 pub(super) const WAITER_TTL: u64 = 500 * MS;
+/// A waiter on a quorum gives up its turn at the first heartbeat after this time.
+const MAX_TURN: u64 = 250 * MS;
 
 impl<'a> Checker<'a> {
     /// P3, P4, P9, P10: checks how long each value stayed in the key.
@@ -133,11 +135,13 @@ impl<'a> Checker<'a> {
         ends.max().unwrap_or(seen)
     }
 
-    /// Returns when a waiter last renewed this value, or 0 if none can have done so. On a quorum, a
-    /// waiter renews the queue server's vote for as long as its turn lasts.
+    /// Returns a lower bound on when a waiter last renewed this value during its turn. On a quorum,
+    /// a waiter keeps the queue server's vote while it asks the other servers.
     fn renewed_by_waiter(&self, key: usize, value: &str, run: &ValueRun) -> u64 {
         let lane = lane_of(value);
-        let renewed = run.expires.saturating_sub((TTLS[key] * MS).max(WAITER_TTL));
+        let longest_ttl = (TTLS[key] * MS).max(WAITER_TTL);
+        let end_of_turn = run.first.1 + MAX_TURN + longest_ttl / 3;
+        let renewed = run.expires.saturating_sub(longest_ttl).min(end_of_turn);
         let waits = self.record.claims.iter().filter(|claim| claim.key == key);
         let waits = waits.filter(|claim| Some(claim.lane) == lane && claim.called <= run.first.1);
         let ends = waits.map(|claim| {
@@ -244,7 +248,7 @@ impl<'a> Checker<'a> {
         // The part of a pause that came after `moment`.
         let mut over_it = 0;
         // A thread can lose the CPU several times before it gets to the event.
-        let mut in_between = 0;
+        let mut in_between = Vec::new();
         // On a busy machine, threads are delayed at different times, so pauses shortly before and
         // after also count.
         let mut around = 0;
@@ -255,12 +259,12 @@ impl<'a> Checker<'a> {
             if (began..ended).contains(&moment) {
                 over_it = over_it.max(ended - moment);
             } else if (moment..until).contains(&began) {
-                in_between += ended - began;
+                in_between.push(ended - began);
             } else {
                 around = around.max(ended - began);
             }
         }
-        over_it + in_between + around
+        over_it + in_between.iter().take(MAX_PAUSES).sum::<u64>() + around
     }
 }
 
@@ -292,6 +296,9 @@ fn value_lifetimes(runs: &[ValueRun]) -> Vec<(ValueRun, &[ValueRun])> {
 }
 
 const PAUSE_WINDOW: u64 = 50 * MS;
+/// How many pauses between an event and noticing it are added up. Without a limit, a steady load
+/// would excuse any delay.
+const MAX_PAUSES: usize = 16;
 /// The pause monitor misses pauses shorter than one tick, and noticing a cancellation involves two
 /// threads: the watchdog and the witness.
 const UNDETECTED_DELAY: u64 = 10 * MS;
@@ -450,6 +457,16 @@ mod tests {
         };
         fired(335).assert_no_violation();
         fired(336).assert_violation("P4");
+    }
+
+    #[test]
+    fn p4_a_steady_load_does_not_excuse_a_long_delay() {
+        let lost = hold(0, 1, (100, 290)).lost(300, "expired");
+        let mut scenario = Scenario::new().claim(lost.fired(800));
+        for began in (200..900).step_by(6) {
+            scenario = scenario.pause(0, (began, began + 6));
+        }
+        scenario.assert_violation("P4");
     }
 
     #[test]
@@ -625,17 +642,19 @@ mod tests {
     }
 
     #[test]
-    fn p10_a_waiter_may_keep_a_vote_for_as_long_as_it_renews_it() {
+    fn p10_a_waiter_may_keep_a_vote_that_it_renews_during_its_turn() {
         // The waiter later gets the lock with another value.
         let stays = |got, until, expires| {
             let scenario = Scenario::new().claim(hold(0, 2, (got, got + 50)).called(90));
             scenario.sees_until(Some(value(0, 1)), (100, until), expires)
         };
-        // The last renewal was at 400.
+        // The last renewal was at 400 or later.
         stays(2000, 800, 900).assert_no_violation();
         stays(2000, 801, 900).assert_violation("P9, P10");
         // The key was never renewed.
         stays(2000, 501, 600).assert_violation("P9, P10");
+        // The key was renewed for longer than a turn lasts.
+        stays(2000, 1500, 1800).assert_violation("P9, P10");
         // The key was renewed after the wait had ended.
         stays(200, 601, 900).assert_violation("P9, P10");
     }
