@@ -196,11 +196,7 @@ async fn opening_and_closing_a_connection_is_logged() {
     assert_eq!(logs::count(&name, " WARN "), 0);
     let gone = Locker::connect("redis://127.0.0.1:1/").await;
     assert!(gone.is_err());
-    let failed = logs::server_lines("127.0.0.1:1", "could not be opened");
-    assert!(
-        failed.iter().any(|line| line.contains("refused")),
-        "{failed:?}"
-    );
+    logs::until_lines(&["server=127.0.0.1:1 ", "could not be opened", "refused"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
