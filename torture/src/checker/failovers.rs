@@ -28,14 +28,14 @@ impl Checker<'_> {
             {
                 continue;
             }
-            let there = got.max(last_possibly_present(&guard.value, runs, held));
-            let limit = there + TTLS[key] * MS + SLACK;
-            if held > limit {
+            let absent_for = absence(&guard.value, runs, (got, held));
+            let limit = TTLS[key] * MS + SLACK;
+            if absent_for > limit {
                 self.violation(format!(
                     "P4: key {key}: worker {} took {} ms too long to notice that it had lost the \
                      lock, at system uptime {} ms",
                     claim.lane,
-                    (held - limit) / MS,
+                    (absent_for - limit) / MS,
                     held / MS
                 ));
             }
@@ -108,23 +108,29 @@ impl Checker<'_> {
     }
 }
 
-/// Returns the last moment before `by` at which the key may have held `value`, according to the
+/// Returns how long `value` had been missing from the key when the hold ended, according to the
 /// observer.
-fn last_possibly_present(value: &str, runs: &[ValueRun], by: u64) -> u64 {
-    let (mut last, mut observed_until) = (0, 0);
-    for run in runs.iter().take_while(|run| run.first.0 <= by) {
+fn absence(value: &str, runs: &[ValueRun], (got, held): (u64, u64)) -> u64 {
+    let (mut since, mut observed_until) = (got, 0);
+    for run in runs.iter().take_while(|run| run.first.0 <= held) {
         if run.has(value) {
-            last = run.last;
+            since = got.max(run.last);
         } else if !run.is_change {
-            // The key may have held any value during the gap before this run.
-            last = run.first.1;
+            // The key may have held any value during the gap before this run. However, a value that
+            // has been missing for a while does not come back and vanish again in a brief gap.
+            let is_gone = observed_until >= since + SLACK;
+            let is_brief = run.first.1 < observed_until + SLACK;
+            if !(is_gone && is_brief) {
+                since = got.max(run.first.1);
+            }
         }
         observed_until = run.last;
     }
-    match observed_until + LONGEST_GAP < by {
-        true => by,
-        false => last,
-    }
+    let until = match observed_until + LONGEST_GAP < held {
+        true => observed_until,
+        false => held,
+    };
+    until.saturating_sub(since)
 }
 
 #[cfg(test)]
@@ -166,6 +172,19 @@ mod tests {
         assert_eq!(gap(2701).failed_over().len(), 1);
         // The observation ended before the hold did.
         assert_eq!(held_until(3000).failed_over(), [""; 0]);
+    }
+
+    #[test]
+    fn p4_a_brief_gap_does_not_excuse_a_guard_whose_key_was_already_gone() {
+        let gap = |from, until| {
+            let scenario = held_until(1500).sees(None, (404, from));
+            scenario.sees(None, (until, 5000))
+        };
+        assert_eq!(gap(800, 850).failed_over().len(), 1);
+        assert_eq!(gap(799, 850).failed_over(), [""; 0]);
+        assert_eq!(gap(800, 1200).failed_over(), [""; 0]);
+        // The hold ended during the gap.
+        assert_eq!(gap(1450, 1550).failed_over().len(), 1);
     }
 
     #[test]
