@@ -111,13 +111,13 @@ impl Target {
     /// before or after the cut.
     async fn cut_off_replicas(&self, master: &Server, scope: &Scope, random: &mut fastrand::Rng) {
         if random.bool() {
-            self.linger(&scope.lanes);
+            self.workers.linger(&scope.lanes);
             sleep(HEAD_START).await;
         }
         // The workers' links bypass the network.
         self.network.partition(&[master], &[]);
         sleep(Duration::from_millis(random.u64(..MAX_LAG))).await;
-        self.linger(&scope.lanes);
+        self.workers.linger(&scope.lanes);
     }
 
     /// Redirects all workers to the new master, except those in `scope`.

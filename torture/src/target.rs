@@ -158,22 +158,16 @@ impl Target {
         mut random: fastrand::Rng,
     ) -> Outcome {
         if fault.class() == Class::Unsafe {
-            self.linger(&scope.lanes);
+            self.workers.linger(&scope.lanes);
         }
         let side = Side {
             network: &self.network,
+            workers: &self.workers,
             lanes: &scope.lanes,
         };
         deployment
             .inject(fault, scope.length, &side, &mut random)
             .await
-    }
-
-    /// Tells the tasks in these lanes to keep the locks that they hold, unless they lose them.
-    pub fn linger(&self, lanes: &[usize]) {
-        for &lane in lanes {
-            self.workers.order(lane, "linger 2000");
-        }
     }
 
     fn scope(&self, fault: Fault, random: &mut fastrand::Rng) -> Scope {

@@ -129,6 +129,13 @@ impl Workers {
         });
     }
 
+    /// Tells the tasks in these lanes to keep their locks for the next 2 s, unless they lose them.
+    pub fn linger(&self, lanes: &[usize]) {
+        for &lane in lanes {
+            self.order(lane, "linger 2000");
+        }
+    }
+
     /// Measures the workers' resource usage, and returns each process's first and latest
     /// measurements.
     pub fn measure(&self) -> Vec<(Usage, Usage)> {

@@ -89,6 +89,10 @@ pub(super) async fn inject(
         Fault::CutOff => {
             deployment.cut_off(master);
             deployment.switched(master).await;
+            // A lease that is still renewed on the old master only violates P4 if it is held for
+            // longer than its TTL from this point on. Any worker may still be using that master.
+            let lanes: Vec<usize> = (0..side.workers.count()).collect();
+            side.workers.linger(&lanes);
             sleep(length).await;
             deployment.reconnect(master);
         }

@@ -8,6 +8,7 @@ use tokio::time::sleep;
 use crate::primitive::LONGEST_TTL;
 use crate::server::delete_data;
 use crate::worker::client_name;
+use crate::workers::Workers;
 
 /// The longest time for which a safe fault freezes a master.
 pub const MAX_FREEZE: Duration = Duration::from_millis(1500);
@@ -21,6 +22,7 @@ pub type Error = Box<dyn std::error::Error + Send + Sync>;
 /// A set of workers that can be partitioned from the rest.
 pub struct Side<'a> {
     pub network: &'a Network,
+    pub workers: &'a Workers,
     pub lanes: &'a [usize],
 }
 
