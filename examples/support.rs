@@ -45,7 +45,7 @@ impl Redis {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 Err("there is no redis-server on the PATH".to_owned())
             }
-            Err(error) => Err(format!("the redis-server on the PATH failed: {error}")),
+            Err(error) => Err(format!("no private server is available ({error})")),
         }
     }
 

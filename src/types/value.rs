@@ -207,12 +207,12 @@ mod tests {
         if std::env::var_os(IS_ALONE).is_none() {
             let in_namespace = |program: &std::path::Path, arguments: &[&str]| {
                 let mut command = std::process::Command::new("unshare");
-                command.args(["--pid", "--fork"]).arg(program);
+                command.args(["--user", "--map-root-user", "--pid", "--fork"]).arg(program);
                 command.args(arguments).env(IS_ALONE, "1").output()
             };
             if !in_namespace("true".as_ref(), &[]).is_ok_and(|output| output.status.success()) {
                 // Same format as `testkit::report_skip`, which the published crate cannot use.
-                let line = b"left out: copies of a snapshot: only root can make a namespace\n";
+                let line = b"left out: copies of a snapshot: no process namespace of our own is permitted\n";
                 return std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
             }
             let this = std::env::current_exe().unwrap();

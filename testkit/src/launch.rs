@@ -1,25 +1,21 @@
 //! Starts the first redis-server on the `PATH`, whatever its version.
 
-use std::env;
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use rustix::fs::{FlockOperation, flock};
 use tempfile::TempDir;
 
 use crate::kvrocks;
 use crate::network::Network;
-use crate::process::kill_and_wait;
+use crate::process::{becomes_ready, kill_and_wait, spawn_in};
 use crate::tls::Tls;
-use crate::wait::DEADLINE;
 
 /// The name of the configuration file in the server's folder.
 const CONFIGURATION: &str = "redis.conf";
@@ -123,7 +119,7 @@ impl Launch {
     /// Restarts the server and waits until it responds. Returns `None` if it does not come up.
     pub(crate) fn respawn(&self, port: u16, folder: &TempDir) -> io::Result<Option<Child>> {
         let mut child = self.spawn(port, folder.path())?;
-        if wait_until_up(&mut child, folder.path())? {
+        if wait_until_up(&mut child, folder.path()) {
             return Ok(Some(child));
         }
         kill_and_wait(&mut child);
@@ -172,21 +168,8 @@ impl Launch {
         command
             .args(&self.arguments)
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
-            .current_dir(folder)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .map_err(|error| match error.kind() {
-                kind @ io::ErrorKind::NotFound if is_kvrocks => {
-                    io::Error::new(kind, "kvrocks is not on the PATH; conda-forge has it")
-                }
-                kind @ io::ErrorKind::NotFound => io::Error::new(
-                    kind,
-                    "redis-server is not on the PATH; install it: apt-get install -y redis-server",
-                ),
-                _ => error,
-            })
+            .stdin(Stdio::null());
+        spawn_in(folder, &mut command)
     }
 
     fn is_sentinel(&self) -> bool {
@@ -218,21 +201,22 @@ pub(crate) fn second_port(port: u16) -> u16 {
 #[derive(Debug)]
 pub(crate) struct Port {
     pub(crate) number: u16,
-    /// A locked file, because the tests run in several processes.
-    _reservation: File,
+    /// The UDP port with the same number. Unlike a lock file, it works across processes of different
+    /// users, and leaves nothing behind.
+    _reservation: UdpSocket,
 }
 
 impl Port {
     pub(crate) fn free() -> io::Result<Self> {
-        let folder = env::temp_dir().join("redlease-testkit-ports");
-        fs::create_dir_all(&folder)?;
         let (lowest, count) = PORTS;
         for _ in 0..ATTEMPTS {
             let random = RandomState::new().hash_one(()) % u64::from(count / 2);
             let number =
                 lowest + 2 * u16::try_from(random).expect("the port offset should fit in a u16");
-            let reservation = File::create(folder.join(number.to_string()))?;
-            let is_ours = flock(&reservation, FlockOperation::NonBlockingLockExclusive).is_ok();
+            let reservation = match UdpSocket::bind(("127.0.0.1", number)) {
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => continue,
+                reservation => reservation?,
+            };
             let ports = [
                 number,
                 second_port(number),
@@ -240,7 +224,7 @@ impl Port {
                 second_port(number) + BUS_PORT_OFFSET,
             ];
             let free = |&port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-            if is_ours && ports.iter().all(free) {
+            if ports.iter().all(free) {
                 return Ok(Self {
                     number,
                     _reservation: reservation,
@@ -254,16 +238,8 @@ impl Port {
 /// Waits until the server responds or exits. Any reply counts, since the server may require a
 /// password. The check uses the Unix socket, because the server opens it last and no other server
 /// can reply on it.
-pub(crate) fn wait_until_up(child: &mut Child, folder: &Path) -> io::Result<bool> {
-    let socket = folder.join(SOCKET);
-    let until = Instant::now() + DEADLINE;
-    while Instant::now() < until && child.try_wait()?.is_none() {
-        if responds_to_ping(&socket) {
-            return Ok(true);
-        }
-        thread::sleep(Duration::from_millis(5));
-    }
-    Ok(false)
+pub(crate) fn wait_until_up(child: &mut Child, folder: &Path) -> bool {
+    becomes_ready(child, || responds_to_ping(&folder.join(SOCKET)))
 }
 
 fn responds_to_ping(socket: &Path) -> bool {

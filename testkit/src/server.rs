@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::launch::{ATTEMPTS, Launch, Port, SOCKET, second_port, wait_until_up};
 use crate::network::{Network, Relay};
-use crate::process::{freeze, kill_and_wait, terminate, thaw};
+use crate::process::{freeze, kill_and_wait, output_in, terminate, thaw};
 use crate::wait::DEADLINE;
 
 /// A server with its own folder, which listens on a free loopback port and a Unix socket. It is
@@ -255,7 +255,8 @@ impl Server {
                 return;
             }
         }
-        panic!("redis-server did not come back up after the restart");
+        let output = output_in(self.folder());
+panic!("redis-server did not come back up after the restart:\n{output}");
     }
 }
 
@@ -281,13 +282,14 @@ impl Launch {
     ///
     /// # Errors
     ///
-    /// Returns a `NotFound` error with installation instructions if there is no redis-server on the
-    /// `PATH`, and an error of another kind if the server does not come up.
+    /// Returns a `NotFound` error if there is no redis-server on the `PATH`. If the server does not
+    /// come up, returns an error of another kind that includes the server's output.
     pub fn start(self) -> io::Result<Server> {
-        let folder = tempfile::tempdir()?;
+        let folder = tempfile::tempdir().map_err(|error| {
+io::Error::other(format!("cannot create a temporary directory: {error}"))})?;
         // Another process may take a free port before the server binds it.
         for _ in 0..ATTEMPTS {
-            let port = Port::free()?;
+            let port = Port::free().map_err(|error| io::Error::other(format!("cannot reserve a loopback port: {error}")))?;
             self.configure(folder.path())?;
             let relay = self.network.as_ref();
             let relay = relay.map(|network| Relay::in_front_of(port.number, network));
@@ -296,14 +298,14 @@ impl Launch {
                 relay => relay?,
             };
             let mut child = self.spawn(port.number, folder.path())?;
-            if wait_until_up(&mut child, folder.path())? {
+            if wait_until_up(&mut child, folder.path()) {
                 return Ok(Server::new(child, port, relay, folder, self));
             }
             kill_and_wait(&mut child);
         }
-        let arguments = self.arguments;
+        let (arguments, output) = (self.arguments, output_in(folder.path()));
         Err(io::Error::other(format!(
-            "redis-server did not start with {arguments:?}"
+            "redis-server did not start with {arguments:?}:\n{output}"
         )))
     }
 
