@@ -168,10 +168,7 @@ async fn p4_a_stalled_subscriber_delays_neither_renewals_nor_the_lost_token() {
     assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
     let next = hold(&locker, &stolen, TTL).await;
     drop(next);
-    eventually("the dropped guard's key is deleted", || {
-        !server.exists(&stolen)
-    })
-    .await;
+    until_released([&server], [&stolen]).await;
     server.freeze();
     let late = tokio::task::spawn_blocking(move || {
         eventually_blocking("the guard's lease expires", || guard.is_lost());
@@ -235,10 +232,7 @@ async fn p4_a_panicking_subscriber_does_not_affect_other_leases() {
     assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
     let next = hold(&locker, &stolen, TTL).await;
     drop(next);
-    eventually("the dropped guard's key is deleted", || {
-        !server.exists(&stolen)
-    })
-    .await;
+    until_released([&server], [&stolen]).await;
 }
 
 #[tokio::test]
@@ -256,10 +250,7 @@ async fn p12_a_panicking_subscriber_does_not_make_drop_panic() {
         drop(guard);
     }
     until_warning(lock.key()).await;
-    eventually("the dropped guard's key is deleted", || {
-        !server.exists(lock.key())
-    })
-    .await;
+    until_released([&server], [lock.key()]).await;
     let guard = hold(&locker, &key("panic"), TTL).await;
     let () = server.command(&["SET", guard.key(), "thief"]);
     assert!(matches!(guard.renew().await, Err(Error::Lost(_))));
@@ -284,10 +275,7 @@ async fn p12_locks_keep_working_if_the_subscriber_panics_in_a_span() {
         let twin = blocking::Lock::from(lock.clone());
         let routine = move || twin.run_checked(|guard| guard.fencing_token());
         assert!(done(tokio::task::spawn_blocking(routine)).await.unwrap() > 0);
-        eventually("the dropped guard's key is deleted", || {
-            !server.exists(lock.key())
-        })
-        .await;
+        until_released([&server], [lock.key()]).await;
         assert!(step == "no span" || PANICS.lock().contains(&step), "{step}");
     }
 }
@@ -303,10 +291,7 @@ async fn p12_a_panicking_job_unwinds_and_releases_even_if_its_span_panics_too() 
     let outcome: Result<Result<(), _>, _> =
         within(DEADLINE, "the panicking task finishes", task).await;
     assert!(outcome.unwrap_err().is_panic());
-    eventually("the dropped guard's key is deleted", || {
-        !server.exists(lock.key())
-    })
-    .await;
+    until_released([&server], [lock.key()]).await;
 }
 
 #[tokio::test]

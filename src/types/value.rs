@@ -207,7 +207,9 @@ mod tests {
         if std::env::var_os(IS_ALONE).is_none() {
             let in_namespace = |program: &std::path::Path, arguments: &[&str]| {
                 let mut command = std::process::Command::new("unshare");
-                command.args(["--user", "--map-root-user", "--pid", "--fork"]).arg(program);
+                command
+                    .args(["--user", "--map-root-user", "--pid", "--fork"])
+                    .arg(program);
                 command.args(arguments).env(IS_ALONE, "1").output()
             };
             if !in_namespace("true".as_ref(), &[]).is_ok_and(|output| output.status.success()) {

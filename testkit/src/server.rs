@@ -256,7 +256,7 @@ impl Server {
             }
         }
         let output = output_in(self.folder());
-panic!("redis-server did not come back up after the restart:\n{output}");
+        panic!("redis-server did not come back up after the restart:\n{output}");
     }
 }
 
@@ -286,10 +286,13 @@ impl Launch {
     /// come up, returns an error of another kind that includes the server's output.
     pub fn start(self) -> io::Result<Server> {
         let folder = tempfile::tempdir().map_err(|error| {
-io::Error::other(format!("cannot create a temporary directory: {error}"))})?;
+            io::Error::other(format!("cannot create a temporary directory: {error}"))
+        })?;
         // Another process may take a free port before the server binds it.
         for _ in 0..ATTEMPTS {
-            let port = Port::free().map_err(|error| io::Error::other(format!("cannot reserve a loopback port: {error}")))?;
+            let port = Port::free().map_err(|error| {
+                io::Error::other(format!("cannot reserve a loopback port: {error}"))
+            })?;
             self.configure(folder.path())?;
             let relay = self.network.as_ref();
             let relay = relay.map(|network| Relay::in_front_of(port.number, network));

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use redlease::{Lock, LockGuard, Locker};
-use testkit::{DEADLINE, Server, eventually, unique_key};
+use testkit::{DEADLINE, Server, eventually, unique_key, until_all_released};
 use tokio::task::{JoinHandle, coop, yield_now};
 use tokio::time::timeout;
 
@@ -146,13 +146,10 @@ pub async fn assert_call_without_budget_keeps_its_place(lock: &Lock) {
 }
 
 /// Waits until only fencing counters are left on the server, and returns how many there are.
+/// Panics if another key expires instead of being deleted.
 pub async fn until_only_fences_are_left(server: &Server) -> usize {
-    let mut left: Vec<String> = Vec::new();
-    eventually("only fencing counters are left in Redis", || {
-        left = server.command(&["KEYS", "*"]);
-        left.iter().all(|key| key.ends_with(":fence"))
-    })
-    .await;
+    until_all_released(server, |key| !key.ends_with(":fence")).await;
+    let left: Vec<String> = server.command(&["KEYS", "*:fence"]);
     for key in &left {
         let ttl: i64 = server.command(&["PTTL", key]);
         assert!(ttl > 0, "the fencing counter {key} must have a TTL");

@@ -465,13 +465,9 @@ async fn eventually_renewed(guard: &LockGuard) {
 }
 
 async fn until_only_counters_are_left(servers: &[&Server]) {
-    let is_counter = |key: &String| key.ends_with(":fence") || key.ends_with(":fence-owner");
+    let is_counter = |key: &str| key.ends_with(":fence") || key.ends_with(":fence-owner");
     for server in servers {
-        eventually("only fencing counters are left", || {
-            let keys: Vec<String> = server.command(&["KEYS", "*"]);
-            keys.iter().all(is_counter)
-        })
-        .await;
+        until_all_released(server, |key| !is_counter(key)).await;
     }
 }
 

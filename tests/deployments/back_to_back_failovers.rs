@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use redlease::{Error, Locker, LostReason};
-use testkit::{DEADLINE, Sentinels, eventually, unique_key};
+use testkit::{DEADLINE, Sentinels, unique_key, until_released};
 use tokio::time::{sleep, timeout};
 
 use crate::sentinel_faults::{PROMPTLY, lock, lock_for, locker_of, until_lost, uses_master};
@@ -151,10 +151,7 @@ async fn failovers(count: usize) {
     let master = &set.servers[set.master()];
     for (key, resource) in keys.iter().zip(&resources) {
         let acquisitions = resource.check();
-        eventually("the lock's key is deleted from the master", || {
-            !master.exists(key)
-        })
-        .await;
+        until_released([master], [key]).await;
         println!(
             "{acquisitions} acquisitions, {} writes rejected",
             resource.rejected.load(Ordering::Relaxed)

@@ -135,12 +135,7 @@ async fn acquires_and_releases_survive_a_brief_clusterdown() {
             "the release should succeed once the cluster is up (allow reads: {reads})"
         );
         drop(done(waiter).await);
-        eventually("all three keys are deleted", || {
-            [&dropped, &released, &wanted]
-                .iter()
-                .all(|key| !master.exists(key))
-        })
-        .await;
+        until_released([master], [&dropped, &released, &wanted]).await;
     };
     join_all(cases.map(check)).await;
 }

@@ -139,9 +139,7 @@ async fn p9_a_dropped_guard_frees_the_key_at_the_new_master() {
     let key = guard.key().to_owned();
     drop(guard);
     // The key is freed long before it would expire.
-    let freed = eventually("the key is deleted from the new master", || {
-        !failover.new.exists(&key)
-    });
+    let freed = until_released([&failover.new], [&key]);
     within(TTL / 2, "the key is deleted from the new master", freed).await;
 }
 

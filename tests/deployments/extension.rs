@@ -150,5 +150,8 @@ async fn an_extension_that_arrives_after_the_release_has_no_effect() {
     let is_released = || server.command::<i64>(&["PTTL", "job"]) <= 2001;
     eventually("the release has reached the server", is_released).await;
     proxy.resume_connection(0);
-    eventually("the key is deleted", || !server.exists("job")).await;
+    eventually("the key expires after `hold_at_least`", || {
+        !server.exists("job")
+    })
+    .await;
 }

@@ -139,7 +139,7 @@ async fn p10_an_acquire_that_arrives_after_its_connection_was_replaced_is_undone
         server.get(&counter) != before
     })
     .await;
-    eventually("the key is deleted", || !server.exists(lock.key())).await;
+    until_released([&server], [lock.key()]).await;
 }
 
 /// A replaced connection would be closed, so its subscription would disappear from the server.

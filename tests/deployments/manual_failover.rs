@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
-use testkit::{DEADLINE, MASTER, SentinelOptions, Sentinels, Server, eventually};
+use testkit::{DEADLINE, MASTER, SentinelOptions, Sentinels, Server, eventually, until_released};
 use tokio::time::sleep;
 
 use crate::common::waiters::{each_kind, poll_pending, within};
@@ -100,11 +100,7 @@ async fn assert_nothing_is_lost() -> bool {
         );
     }
     let released = [each_kind(&lockers[1]), each_kind(&lockers[2])].concat();
-    eventually("the released locks are free", || {
-        let mut keys = released.iter().flat_map(Lock::keys);
-        !keys.any(|key| new.exists(key))
-    })
-    .await;
+    until_released([new], released.iter().flat_map(Lock::keys)).await;
     true
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlease::{Error, Lock, LockGuard, Locker};
-use testkit::{Cluster, ClusterOptions, DEADLINE, Move, eventually, slot_of};
+use testkit::{Cluster, ClusterOptions, DEADLINE, Move, slot_of, until_all_released};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -195,11 +195,7 @@ async fn assert_all_operations_work(has_moved: fn(&str) -> bool) {
     };
     let failures: Vec<_> = failures.into_iter().flatten().collect();
     assert!(failures.is_empty(), "{failures:#?}");
-    eventually("only fencing counters are left", || {
-        let keys: Vec<String> = cluster.nodes[1].command(&["KEYS", "*"]);
-        keys.iter().all(|key| key.ends_with("{fence}"))
-    })
-    .await;
+    until_all_released(&cluster.nodes[1], |key| !key.ends_with("{fence}")).await;
 }
 
 fn begin_move(cluster: &Cluster, moving: &Move<'_>, has_moved: fn(&str) -> bool) {

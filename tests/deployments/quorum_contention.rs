@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use redlease::Locker;
-use testkit::{DEADLINE, Proxy, Server, Servers, eventually, unique_key};
+use testkit::{DEADLINE, Proxy, Server, Servers, eventually, unique_key, until_released};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
@@ -74,7 +74,7 @@ async fn assert_no_handover_waits_for_a_silent_server(url_options: &str) {
 
     link.hold();
     drop(guard);
-    eventually("the release has reached one server", || !other.exists(&key)).await;
+    until_released([other], [&key]).await;
     // On this server, only the holder query reads the queue.
     let questions = other.calls("zrange");
     eventually("the waiter asks for the holder", || {
@@ -166,10 +166,7 @@ async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
         done.expect("every waiter should get the lock after the release")
             .unwrap();
     }
-    eventually("the key is deleted from every server", || {
-        servers.with_key(lock.key()) == 0
-    })
-    .await;
+    until_released(&servers.0, [lock.key()]).await;
 }
 
 /// Exercises reserving a block of fencing tokens, and the local handovers that use it up.
@@ -215,8 +212,5 @@ async fn p1_p8_many_tasks_on_one_key_are_exclusive_and_get_increasing_tokens() {
         "local handovers should save requests, but a server ran SET {grants} times"
     );
     locker.close(DEADLINE).await.unwrap();
-    eventually("the key is deleted from every server", || {
-        servers.with_key(lock.key()) == 0
-    })
-    .await;
+    until_released(&servers.0, [lock.key()]).await;
 }

@@ -7,7 +7,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use redlease::{Error, Lock, LockGuard, Locker, LostReason, blocking};
-use testkit::{DEADLINE, Proxy, Servers, eventually, eventually_blocking, unique_key};
+use testkit::{
+    DEADLINE, Proxy, Servers, eventually, eventually_blocking, unique_key, until_released,
+    until_released_blocking,
+};
 
 const TIMEOUT: Duration = Duration::from_millis(500);
 const GIVE_UP: Duration = Duration::from_millis(50);
@@ -240,10 +243,7 @@ async fn p2_servers_that_come_back_empty_one_after_the_other_are_repaired() {
         assert_eq!(server.get(lock.key()).as_deref(), Some(guard.value()));
     }
     guard.unlock().await.unwrap();
-    eventually("the key is deleted from every server", || {
-        servers.with_key(lock.key()) == 0
-    })
-    .await;
+    until_released(&servers.0, [lock.key()]).await;
 }
 
 #[tokio::test]
@@ -286,15 +286,9 @@ async fn p10_a_repair_that_a_frozen_server_runs_late_does_not_outlive_the_releas
         guard.unlock().await.unwrap();
         servers.0[0].thaw();
         let lock = lock.clone();
-        eventually("the key is deleted from every server", || {
-            servers.with_key(lock.key()) == 0
-        })
-        .await;
+        until_released(&servers.0, [lock.key()]).await;
         cycle(&lock).await;
-        eventually("the key is deleted from every server", || {
-            servers.with_key(lock.key()) == 0
-        })
-        .await;
+        until_released(&servers.0, [lock.key()]).await;
     }
 }
 
@@ -330,9 +324,7 @@ fn p10_a_release_reaches_the_last_server_although_its_runtime_has_ended() {
     release_on_a_short_runtime(guard);
     assert_eq!(servers.with_key(&key), 1);
     proxy.pass();
-    eventually_blocking("the key is deleted from every server", || {
-        servers.with_key(&key) == 0
-    });
+    until_released_blocking(&servers.0, [&key]);
 }
 
 #[test]
@@ -360,10 +352,7 @@ async fn p10_a_release_reaches_a_frozen_server_after_it_resumes() {
     servers.0[2].freeze();
     guard.unlock().await.unwrap();
     servers.0[2].thaw();
-    eventually("the key is deleted from every server", || {
-        servers.with_key(lock.key()) == 0
-    })
-    .await;
+    until_released(&servers.0, [lock.key()]).await;
 }
 
 /// The caller's connection goes silent, while the watchdog's connection keeps working.
@@ -393,10 +382,7 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     })
     .await;
     waiting.abort();
-    eventually("the key is deleted from the first server", || {
-        servers.0[0].get(&key).is_none()
-    })
-    .await;
+    until_released([&servers.0[0]], [&key]).await;
     for server in &servers.0[1..] {
         server.thaw();
     }
@@ -439,7 +425,7 @@ async fn a_grant_by_a_bare_majority_is_repaired_without_waiting_for_a_renewal() 
     guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
     for server in [&servers.0[0], &servers.0[2]] {
-        eventually("the key is deleted", || server.get(lock.key()).is_none()).await;
+        until_released([server], [lock.key()]).await;
     }
 }
 

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use redlease::{Error, Lock, LockGuard, Locker};
-use testkit::{DEADLINE, Servers, eventually, unique_key};
+use testkit::{DEADLINE, Servers, eventually, unique_key, until_released};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -110,20 +110,13 @@ fn requests(servers: &Servers) -> u64 {
 }
 
 async fn until_cleaned_up(servers: &Servers, lock: &Lock) {
-    eventually("the key is deleted from every server", || {
-        servers.with_key(lock.key()) == 0
-    })
-    .await;
+    until_released(&servers.0, [lock.key()]).await;
     for (index, server) in servers.0.iter().enumerate() {
         eventually("the server's queue is empty", || {
             waiting(servers, index, lock) == 0
         })
         .await;
-        eventually(
-            "the key is still deleted after the queue has emptied",
-            || !server.exists(lock.key()),
-        )
-        .await;
+        until_released([server], [lock.key()]).await;
     }
 }
 

@@ -162,7 +162,7 @@ async fn a_candidate_that_lacks_replicas_leaves_the_lock_to_one_that_does_not() 
     ];
     let all_have = |is_there| keys.iter().all(|key| master.exists(key) == is_there);
     eventually("the keys are set", || all_have(true)).await;
-    eventually("the keys are released", || all_have(false)).await;
+    until_released([master], keys).await;
     // The key never reappears, so no watch reports a leader that is not actually leading.
     let before = master.calls("wait");
     eventually("the candidates have tried again", || {

@@ -106,10 +106,7 @@ async fn p13_a_user_restricted_to_certain_keys_keeps_locks_in_several_slots() {
     let guards = locks(&connect().await.unwrap(), &keys).await;
     until_renewed(&guards).await;
     drop(guards);
-    eventually("all keys are deleted", || {
-        !keys.iter().any(|key| server.exists(key))
-    })
-    .await;
+    until_released([server], &keys).await;
     assert_multi_key_lock_works(server, &connect().await.unwrap(), &keys).await;
 }
 

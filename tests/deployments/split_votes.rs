@@ -4,7 +4,7 @@ use std::future::pending;
 use std::time::{Duration, Instant};
 
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
-use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key};
+use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key, until_released};
 use tokio::task::JoinSet;
 
 const ROUNDS: usize = 10;
@@ -171,7 +171,7 @@ async fn p10_the_losers_of_a_split_vote_leave_no_key() {
     for guard in race(&hosts, &key, try_lock).await {
         guard.unlock().await.unwrap();
     }
-    eventually("no server has the key", || servers.with_key(&key) == 0).await;
+    until_released(&servers.0, [&key]).await;
 }
 
 #[tokio::test]
@@ -338,7 +338,7 @@ async fn p2_a_vote_that_force_release_deleted_does_not_count() {
 
     trying.links[1].hold();
     operator.mutex(&key).force_release().await.unwrap();
-    eventually("no server has the key", || servers.with_key(&key) == 0).await;
+    until_released(&servers.0, [&key]).await;
     let _guard = other.locker.mutex(&key).lock().await.unwrap();
     trying.links[1].pass();
     assert!(

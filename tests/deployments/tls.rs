@@ -12,7 +12,7 @@ use redlease::{Builder, Error, Locker, blocking};
 use rustls::crypto::aws_lc_rs as users_choice;
 #[cfg(feature = "tls")]
 use rustls::crypto::ring as users_choice;
-use testkit::{DEADLINE, Identity, Server, Tls, eventually, unique_key};
+use testkit::{DEADLINE, Identity, Server, Tls, eventually, unique_key, until_released};
 use tokio::time::timeout;
 
 use crate::common::child::child_process;
@@ -412,7 +412,7 @@ async fn p13_a_temporarily_invalid_server_certificate_does_not_lose_the_lock() {
     .await;
     let key = guard.key().to_owned();
     drop(guard);
-    eventually("the key is deleted", || !server.exists(&key)).await;
+    until_released([&server], [&key]).await;
 }
 
 #[tokio::test]

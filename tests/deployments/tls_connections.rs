@@ -11,7 +11,9 @@ use std::time::Instant;
 
 use certificates::Authority;
 use redlease::{Error, Locker};
-use testkit::{Cluster, ClusterOptions, DEADLINE, Launch, Server, Tls, eventually, unique_key};
+use testkit::{
+    Cluster, ClusterOptions, DEADLINE, Launch, Server, Tls, eventually, unique_key, until_released,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -108,7 +110,7 @@ async fn p13_a_rejected_session_resumption_falls_back_to_a_full_handshake() {
     // The background thread releases the lock over its own connection.
     let key = guard.key().to_owned();
     drop(guard);
-    eventually("the key is deleted", || !server.exists(&key)).await;
+    until_released([&server], [&key]).await;
 }
 
 #[tokio::test]

@@ -24,10 +24,7 @@ async fn cut_and_wait_for_cleanup(server: &Server, proxy: &Proxy, locker: &Locke
     proxy.cut();
     let marker = locker.mutex(unique_key()).ttl(TTL);
     drop(marker.lock().await.unwrap());
-    eventually("the dropped guard's key is deleted", || {
-        !server.exists(marker.key())
-    })
-    .await;
+    until_released([server], [marker.key()]).await;
     assert!(proxy.accepted() > before);
 }
 

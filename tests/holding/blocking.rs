@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use redlease::blocking::{LockGuard, Locker};
 use redlease::{Error, LostReason};
-use testkit::{DEADLINE, Proxy, Server, eventually_blocking, unique_key};
+use testkit::{DEADLINE, Proxy, Server, eventually_blocking, unique_key, until_released_blocking};
 
 use crate::common::short_waits::retry_if_unavailable_blocking;
 
@@ -136,9 +136,7 @@ fn run_checked_returns_the_result_although_the_release_is_not_answered() {
     let lock = locker.mutex(unique_key()).ttl(10 * DEADLINE);
     lock.run_checked(|_| proxy.refuse()).unwrap();
     proxy.pass();
-    eventually_blocking("the release is retried and deletes the key", || {
-        !server.exists(lock.key())
-    });
+    until_released_blocking([&server], [lock.key()]);
 }
 
 #[test]
@@ -305,9 +303,6 @@ fn a_call_on_the_background_thread_fails_instead_of_deadlocking() {
         };
         assert!(error.to_string().contains("background thread"), "{error}");
     }
-    eventually_blocking(
-        "the guard used on the background thread is released",
-        || !server.exists(&held_key),
-    );
+    until_released_blocking([&server], [&held_key]);
     assert!(locker.mutex(unique_key()).try_lock().unwrap().is_some());
 }

@@ -5,7 +5,10 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use redlease::{Error, LockGuard, Locker};
-use testkit::{DEADLINE, Proxy, Server, eventually, eventually_blocking, unique_key};
+use testkit::{
+    DEADLINE, Proxy, Server, eventually, eventually_blocking, unique_key, until_released,
+    until_released_blocking,
+};
 use tokio::time::timeout;
 
 use crate::common::waiters::poll_times;
@@ -55,8 +58,7 @@ async fn assert_nothing_left(server: &Server, locker: Locker, key: &str, times: 
         waited.is_ok(),
         "`close` should succeed after the acquire is dropped at poll {times}: {waited:?}"
     );
-    let what = format!("P10: the key of an acquire dropped after {times} polls is deleted");
-    eventually(&what, || !server.exists(key)).await;
+    until_released([server], [key]).await;
 }
 
 #[tokio::test]
@@ -156,10 +158,7 @@ async fn p10_an_acquire_whose_reply_never_comes_leaves_no_key() {
         "the acquire request should have reached the server"
     );
     // The cleanup must run even though no replies get through.
-    eventually("the failed acquire's key is deleted", || {
-        !server.exists(&key)
-    })
-    .await;
+    until_released([&server], [&key]).await;
     proxy.pass();
 }
 
@@ -201,10 +200,7 @@ async fn p10_try_lock_for_on_a_stalled_connection_leaves_no_key() {
     );
     proxy.pass();
     locker.close(DEADLINE).await.unwrap();
-    eventually("the failed acquire's key is deleted", || {
-        !server.exists(&key)
-    })
-    .await;
+    until_released([&server], [&key]).await;
 }
 
 /// The request's connection dies silently, so nothing that is sent after the request arrives.
@@ -219,10 +215,7 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     let waiting = tokio::spawn(async move { lock.lock().await.map(drop) });
     eventually("the server has run the acquire", || server.exists(&key)).await;
     waiting.abort();
-    eventually("the cancelled acquire's key is deleted", || {
-        !server.exists(&key)
-    })
-    .await;
+    until_released([&server], [&key]).await;
 }
 
 #[tokio::test]
@@ -238,10 +231,7 @@ async fn p10_an_acquire_that_times_out_on_a_dead_connection_leaves_no_key() {
         matches!(outcome, Err(Error::Unavailable { .. })),
         "{outcome:?}"
     );
-    eventually("the failed acquire's key is deleted", || {
-        !server.exists(&key)
-    })
-    .await;
+    until_released([&server], [&key]).await;
 }
 
 #[test]
@@ -260,9 +250,7 @@ fn p10_an_acquire_dropped_by_runtime_shutdown_leaves_no_key() {
     });
     drop(runtime);
     proxy.pass();
-    eventually_blocking("the cancelled acquire's key is deleted", || {
-        !server.exists(&key)
-    });
+    until_released_blocking([&server], [&key]);
 }
 
 /// The cleanup that was meant to follow the request is lost with its runtime, and the request may
@@ -283,16 +271,11 @@ fn p10_a_cleanup_dropped_by_runtime_shutdown_is_sent_again() {
         value.is_some()
     });
     waiting.abort();
-    eventually_blocking("the cancelled acquire's key is deleted", || {
-        !server.exists(&key)
-    });
+    until_released_blocking([&server], [&key]);
     // Simulate the request running only now.
     server.command::<()>(&["SET", &key, &value.unwrap()]);
     drop(runtime);
-    eventually_blocking(
-        "the cleanup is sent again and deletes the recreated key",
-        || !server.exists(&key),
-    );
+    until_released_blocking([&server], [&key]);
 }
 
 #[test]
@@ -319,7 +302,5 @@ fn p10_a_cancelled_acquire_does_not_delay_the_end_of_a_current_thread_runtime() 
         "dropping the locker must not block on the cancelled acquire's cleanup"
     );
     drop(runtime);
-    eventually_blocking("the cancelled acquire's key is deleted", || {
-        !server.exists(&key)
-    });
+    until_released_blocking([&server], [&key]);
 }

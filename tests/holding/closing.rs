@@ -5,7 +5,7 @@ use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use redlease::{Error, Locker, blocking};
-use testkit::{DEADLINE, Proxy, Server, eventually, unique_key};
+use testkit::{DEADLINE, Proxy, Server, eventually, unique_key, until_released};
 use tokio::task::spawn_blocking;
 
 use crate::common::waiters::{connect, done, poll_pending, queued};
@@ -144,7 +144,7 @@ async fn close_waits_for_into_lease() {
         proxy.pass();
         drop(giving);
         api.close(&locker, DEADLINE).await.unwrap();
-        eventually("the key is released", || !server.exists(lock.key())).await;
+        until_released([&server], [lock.key()]).await;
     })
     .await;
 }

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use redlease::{Error, Lock, LockGuard, Locker, blocking};
 use testkit::{
     DEADLINE, Mode, Proxy, Server, Servers, eventually, eventually_blocking, unique_key,
+    until_released,
 };
 use tokio::runtime;
 use tokio::task::spawn_blocking;
@@ -127,8 +128,7 @@ async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
     for_later_connections(Proxy::resume_connection);
     let has_run = || calls("set").zip(&before).any(|(now, before)| now > *before);
     eventually_blocking("the delayed acquire has run on a server", has_run);
-    let is_free = || !servers.iter().any(|server| server.exists(lock.key()));
-    eventually("the key set by the delayed acquire is deleted", is_free).await;
+    until_released(servers, [lock.key()]).await;
 }
 
 #[tokio::test]

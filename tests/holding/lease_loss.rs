@@ -6,7 +6,7 @@ use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use redlease::{Error, LostReason};
-use testkit::{DEADLINE, Server, eventually, eventually_blocking, unique_key};
+use testkit::{DEADLINE, Server, eventually, eventually_blocking, unique_key, until_released};
 use tokio::time::timeout;
 
 use crate::common::waiters::connect;
@@ -377,7 +377,7 @@ async fn max_hold_ends_the_guard_and_leaves_the_key() {
     assert!(matches!(guard.lost_reason(), Some(LostReason::MaxHold)));
     assert_eq!(server.get(&key).as_deref(), Some(guard.value()));
     assert!(matches!(guard.unlock().await, Err(Error::Lost(_))));
-    eventually("the lost guard's key is deleted", || !server.exists(&key)).await;
+    until_released([&server], [&key]).await;
 }
 
 #[tokio::test]

@@ -55,8 +55,7 @@ async fn p10_commit_into_lease_and_adopt_leave_no_key_if_cancelled_at_any_point(
                 // Adopt again, in case the cancelled call did not get far enough to take the lease.
                 drop(locker.adopt(&lease).await);
             }
-            let what = format!("{lock:?} is free after its calls are cancelled at poll {polls}");
-            eventually(&what, || !server.exists(lock.key())).await;
+            until_released([&server], [lock.key()]).await;
         }
     }
 }
@@ -85,8 +84,7 @@ async fn p10_closing_the_locker_during_a_lease_transfer_leaves_no_key() {
             // A lease that was given away outlives its locker.
             drop(other.adopt(&lease).await);
         }
-        let what = format!("{lock:?} is free after the locker is closed at yield {yields}");
-        eventually(&what, || !server.exists(lock.key())).await;
+        until_released([&server], [lock.key()]).await;
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use redlease::{Lock, LockGuard, Locker, blocking};
 use testkit::{
     DEADLINE, Mode, Proxy, Server, Servers, eventually, eventually_blocking, unique_key,
+    until_released,
 };
 use tokio::task::spawn_blocking;
 
@@ -228,11 +229,7 @@ async fn an_acquire_in_a_quorum_waits_for_the_release() {
     drop(guard);
     let mut again = Box::pin(lock.lock());
     poll_pending(&mut again);
-    eventually(
-        "no server has the key while the release's replies are held back",
-        || servers.with_key(lock.key()) == 0,
-    )
-    .await;
+    until_released(&servers.0, [lock.key()]).await;
     proxies.iter().for_each(Proxy::pass);
     drop(
         within(DEADLINE, "the lock is acquired again after the drop", again)
@@ -254,11 +251,7 @@ async fn without_handover_the_lock_is_free_until_the_release_has_its_reply() {
         drop(guard);
         let mut again = Box::pin(lock.lock());
         poll_pending(&mut again);
-        eventually(
-            "the key is deleted while the release's reply is held back",
-            || !server.exists(lock.key()),
-        )
-        .await;
+        until_released([&server], [lock.key()]).await;
         proxy.pass();
         let guard = within(DEADLINE, "the lock is acquired again after the drop", again)
             .await
@@ -291,7 +284,7 @@ async fn no_release_is_pipelined_while_128_acquires_are_in_flight() {
         || server.exists(later.key()),
     )
     .await;
-    eventually("the lock is free", || !server.exists(lock.key())).await;
+    until_released([&server], [lock.key()]).await;
     proxy.pass();
     drop(
         within(DEADLINE, "the lock is acquired again after the drop", again)

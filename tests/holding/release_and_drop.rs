@@ -6,7 +6,9 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use redlease::{Error, LockGuard, Locker, LostReason, Released, blocking};
-use testkit::{DEADLINE, Proxy, Server, eventually, eventually_blocking, unique_key};
+use testkit::{
+    DEADLINE, Proxy, Server, eventually, unique_key, until_released, until_released_blocking,
+};
 use tokio::time::timeout;
 
 use crate::common::child::child_process;
@@ -111,11 +113,7 @@ async fn an_unanswered_release_fails_and_continues_in_the_background() {
         "{release:?}"
     );
     server.thaw();
-    eventually(
-        "the release finishes in the background and deletes the key",
-        || !server.exists(&key),
-    )
-    .await;
+    until_released([&server], [&key]).await;
 }
 
 #[tokio::test]
@@ -129,11 +127,7 @@ async fn a_cancelled_release_continues_in_the_background() {
     let cut_short = timeout(Duration::from_millis(20), guard.unlock()).await;
     assert!(cut_short.is_err());
     proxy.pass();
-    eventually(
-        "the release finishes in the background and deletes the key",
-        || !server.exists(&key),
-    )
-    .await;
+    until_released([&server], [&key]).await;
 }
 
 #[tokio::test]
@@ -143,10 +137,7 @@ async fn p12_a_guard_dropped_in_a_task_frees_the_key() {
     let guard = held(&locker).await;
     let key = guard.key().to_owned();
     tokio::spawn(async move { drop(guard) }).await.unwrap();
-    eventually("the dropped guard's key is deleted", || {
-        !server.exists(&key)
-    })
-    .await;
+    until_released([&server], [&key]).await;
 }
 
 #[tokio::test]
@@ -164,10 +155,7 @@ async fn p12_drop_does_not_wait_for_redis() {
         "dropping a guard must not wait for the frozen server"
     );
     server.thaw();
-    eventually("the dropped guard's key is deleted", || {
-        !server.exists(&key)
-    })
-    .await;
+    until_released([&server], [&key]).await;
 }
 
 #[test]
@@ -178,17 +166,13 @@ fn p12_a_guard_dropped_on_a_plain_thread_and_after_the_runtime_frees_the_key() {
     let on_thread = runtime.block_on(held(&locker));
     let key = on_thread.key().to_owned();
     std::thread::spawn(move || drop(on_thread)).join().unwrap();
-    eventually_blocking("the dropped guard's key is deleted", || {
-        !server.exists(&key)
-    });
+    until_released_blocking([&server], [&key]);
 
     let after = runtime.block_on(held(&locker));
     let key = after.key().to_owned();
     drop(runtime);
     drop(after);
-    eventually_blocking("the dropped guard's key is deleted", || {
-        !server.exists(&key)
-    });
+    until_released_blocking([&server], [&key]);
 }
 
 #[test]
@@ -203,9 +187,7 @@ fn p12_a_guard_dropped_by_runtime_shutdown_frees_the_key() {
         std::future::pending::<()>().await;
     });
     drop(runtime);
-    eventually_blocking("the dropped guard's key is deleted", || {
-        !server.exists(&key)
-    });
+    until_released_blocking([&server], [&key]);
 }
 
 #[test]
@@ -220,9 +202,7 @@ fn p12_a_guard_dropped_while_unwinding_frees_the_key() {
         panic!("panicking on purpose while holding the guard");
     });
     assert!(panicked.join().is_err());
-    eventually_blocking("the dropped guard's key is deleted", || {
-        !server.exists(&key)
-    });
+    until_released_blocking([&server], [&key]);
 
     let guard = runtime.block_on(held(&locker));
     let key = guard.key().to_owned();
@@ -231,9 +211,7 @@ fn p12_a_guard_dropped_while_unwinding_frees_the_key() {
         panic!("panicking on purpose while holding the guard");
     });
     assert!(runtime.block_on(panicked).is_err());
-    eventually_blocking("the dropped guard's key is deleted", || {
-        !server.exists(&key)
-    });
+    until_released_blocking([&server], [&key]);
 }
 
 #[test]
@@ -246,9 +224,7 @@ fn p12_a_guard_dropped_by_a_thread_local_destructor_frees_the_key() {
     let key = guard.key().to_owned();
     let thread = std::thread::spawn(move || GUARD.set(Some(guard)));
     thread.join().unwrap();
-    eventually_blocking("the dropped guard's key is deleted", || {
-        !server.exists(&key)
-    });
+    until_released_blocking([&server], [&key]);
 }
 
 #[test]
@@ -264,14 +240,20 @@ fn p12_the_last_handle_waits_for_the_release_up_to_the_flush_timeout() {
         "dropping the last handle must wait until the key is deleted"
     );
 
-    let builder = blocking::Locker::builder().flush_timeout(Duration::from_millis(100));
+    // This is longer than the default, so that the test fails if the setting is ignored.
+    let flush_timeout = Duration::from_secs(2);
+    let builder = blocking::Locker::builder().flush_timeout(flush_timeout);
     let locker = builder.connect(server.url()).unwrap();
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().unwrap();
     server.freeze();
     let began = Instant::now();
     drop(locker);
     drop(guard);
-    assert!(began.elapsed() < DEADLINE);
+    let waited = began.elapsed();
+    assert!(
+        (flush_timeout..2 * flush_timeout).contains(&waited),
+        "the drop should wait for the flush timeout, but took {waited:?}"
+    );
     server.thaw();
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use redlease::{Error, LockGuard, Locker};
-use testkit::{DEADLINE, Server, eventually, report_skip, unique_key};
+use testkit::{DEADLINE, Server, eventually, report_skip, unique_key, until_released};
 use tokio::time::timeout;
 
 /// Long enough to outlast any of the faults, even on a slow machine.
@@ -168,10 +168,7 @@ async fn p13_a_dropped_guard_is_released_although_the_connection_breaks() {
     let key = guard.key().to_owned();
     server.command::<i64>(&["CLIENT", "KILL", "TYPE", "normal"]);
     drop(guard);
-    eventually("the dropped guard's key is deleted", || {
-        !server.exists(&key)
-    })
-    .await;
+    until_released([&server], [&key]).await;
 }
 
 #[tokio::test]

@@ -154,10 +154,7 @@ async fn p8_an_invalid_fencing_counter_fails_the_acquire_and_is_named_in_the_err
             .await
             .unwrap();
         assert!(matches!(outcome, Err(Error::Refused { .. })), "{outcome:?}");
-        eventually("the failed acquire leaves no lock key", || {
-            !server.exists(&key)
-        })
-        .await;
+        until_released([&server], [&key]).await;
         assert_eq!(server.get(&fence).as_deref(), Some(counter));
     }
 }
@@ -187,10 +184,7 @@ async fn p8_a_quorum_takes_no_fencing_token_from_invalid_counters() {
         .expect("the error should have a source")
         .to_string();
     assert!(why.contains(&fence), "{why}");
-    eventually("the failed acquire leaves no lock key", || {
-        servers.with_key(&key) == 0
-    })
-    .await;
+    until_released(&servers.0, [&key]).await;
 }
 
 #[tokio::test]
@@ -247,9 +241,7 @@ async fn p10_a_grant_to_a_cancelled_waiter_is_released_immediately() {
     server.command::<u64>(&["ZADD", &queue, "1", &value]);
     guard.unlock().await.unwrap();
     // The lock must be free well before the waiter's record expires after three seconds.
-    let free = eventually("the grant to the cancelled waiter is released", || {
-        !server.exists(&key)
-    });
+    let free = until_released([&server], [&key]);
     within(
         Duration::from_millis(1_500),
         "the grant to the cancelled waiter is released",

@@ -35,7 +35,7 @@ async fn assert_reports_loss(call: impl AsyncFn(LockGuard) -> Result<(), Error>)
         evict_weights(&server, &key);
         let outcome = call(guard).await;
         assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
-        eventually("the lost holder's key is deleted", || !server.exists(&key)).await;
+        until_released([&server], [&key]).await;
         assert!(!server.exists("data"));
     }
 }

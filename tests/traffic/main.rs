@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use redis::{Commands, Connection};
 use redlease::{LockGuard, Locker, LostReason};
-use testkit::{DEADLINE, Server, eventually, report_skip, unique_key};
+use testkit::{DEADLINE, Server, eventually, report_skip, unique_key, until_released};
 
 use crate::common::waiters::{connect, scripts};
 
@@ -84,10 +84,7 @@ async fn an_uncontended_cycle_is_two_requests() {
     // which would send it a second time.
     let dropped = locker.mutex(unique_key());
     drop(dropped.lock().await.unwrap());
-    eventually("the dropped guard's key is deleted", || {
-        !server.exists(dropped.key())
-    })
-    .await;
+    until_released([&server], [dropped.key()]).await;
     let before = calls(&mut connection);
     for _ in 0..CYCLES {
         let guard = lock.lock().await.unwrap();
@@ -278,10 +275,7 @@ async fn queries_about_a_locally_held_lock_send_no_request() {
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
     // Drop a guard first, so that the background thread has already opened its connection.
     drop(lock.lock().await.unwrap());
-    eventually("the dropped guard's key is deleted", || {
-        !server.exists(lock.key())
-    })
-    .await;
+    until_released([&server], [lock.key()]).await;
     let earlier = server.calls("pttl");
     let guard = lock.lock().await.unwrap();
     eventually("the watchdog has run its first check of the key", || {

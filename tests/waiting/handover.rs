@@ -385,10 +385,7 @@ async fn p1_a_cancelled_release_is_not_followed_by_a_handover() {
         .await
         .is_err();
     assert!(is_cut_short);
-    eventually("the key is deleted after the cancelled `unlock`", || {
-        server.get(&key).is_none()
-    })
-    .await;
+    until_released([&server], [&key]).await;
     proxy.resume_connection(0);
     let guard = timeout(DEADLINE, next).await.unwrap().unwrap();
     guard.renew().await.unwrap();

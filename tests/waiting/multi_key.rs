@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use futures_util::future::join_all;
 use redlease::{Error, Locker, LostReason};
 use testkit::*;
 
@@ -23,11 +24,6 @@ fn companion_key(key: &str, what: &str) -> String {
         true => format!("{key}:{{{what}}}"),
         false => format!("{{{key}}}:{what}"),
     }
-}
-
-async fn until_free(server: &Server, keys: &[String]) {
-    let all_are_free = || keys.iter().all(|key| !server.exists(key));
-    eventually("all keys of the lock are deleted", all_are_free).await;
 }
 
 /// The deployment that a test runs on, from which it can create independent lockers.
@@ -62,8 +58,9 @@ impl Store {
         eventually(&format!("a waiter is queued for {key}"), waits).await;
     }
 
-    fn exists(&self, key: &str) -> bool {
-        self.servers(key).iter().any(|server| server.exists(key))
+    async fn until_released(&self, keys: impl IntoIterator<Item = &String>) {
+        let release = |key: &String| until_released(self.servers(key), [key.clone()]);
+        join_all(keys.into_iter().map(release)).await;
     }
 }
 
@@ -107,7 +104,7 @@ async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
         for _ in 0..3 {
             lock.lock().await.unwrap().unlock().await.unwrap();
             drop(lock.lock().await.unwrap());
-            until_free(server, &keys).await;
+            until_released([server], &keys).await;
         }
         let before = scripts(server);
         for _ in 0..CYCLES {
@@ -118,18 +115,15 @@ async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
         let released = scripts(server) - before;
         for _ in 0..CYCLES {
             drop(lock.lock().await.unwrap());
-            until_free(server, &keys).await;
+            until_released([server], &keys).await;
         }
         let dropped = scripts(server) - before - released;
         // If a slow machine stretches a cycle beyond 50 ms, the lease is renewed once.
         let usual = 2 * CYCLES..=2 * CYCLES + CYCLES / 10;
         assert!(usual.contains(&released), "{released}");
         assert!(usual.contains(&dropped), "{dropped}");
-        eventually("only fencing counters are left in Redis", || {
-            let left: Vec<String> = server.command(&["KEYS", "*"]);
-            left.len() == 8 && left.iter().all(|key| key.contains("fence"))
-        })
-        .await;
+        until_all_released(server, |key| !key.contains("fence")).await;
+        assert_eq!(server.command::<u64>(&["DBSIZE"]), 8);
     }
 }
 
@@ -175,11 +169,8 @@ async fn try_lock_takes_all_or_none() {
             let limit = Duration::from_millis(20);
             let outcome = retry_if_unavailable(limit, || all.try_lock_for(limit)).await;
             assert!(outcome.unwrap().is_none());
-            eventually("the failed attempt releases the keys that it took", || {
-                let others = (0..3).filter(|&at| at != taken);
-                others.into_iter().all(|at| !store.exists(&keys[at]))
-            })
-            .await;
+            let others = keys.iter().filter(|&key| *key != keys[taken]);
+            store.until_released(others).await;
             one.unlock().await.unwrap();
         }
         // The local turns end slightly after the keys are freed, so this may have to wait.
@@ -192,10 +183,7 @@ async fn try_lock_takes_all_or_none() {
         assert_eq!(all.holders().await.unwrap().holders.len(), 3);
         assert!(guard.keys().eq(keys.iter().map(String::as_str)));
         guard.unlock().await.unwrap();
-        eventually("all keys of the lock are deleted", || {
-            keys.iter().all(|k| !store.exists(k))
-        })
-        .await;
+        store.until_released(&keys).await;
         assert_eq!(all.holder().await.unwrap(), None);
     }
 }
@@ -314,10 +302,7 @@ async fn p4_removing_one_key_loses_the_lease_and_a_drop_frees_the_others() {
             assert!(lost.is_cancelled() && guard.is_lost());
             assert_eq!(guard.lost_reason(), Some(LostReason::Removed));
             drop(guard);
-            eventually("all keys of the lock are deleted", || {
-                keys.iter().all(|k| !store.exists(k))
-            })
-            .await;
+            store.until_released(&keys).await;
         }
         // The locker has no work pending for these keys.
         let next = locker.all(&keys).try_lock_for(DEADLINE).await.unwrap();
@@ -382,10 +367,7 @@ async fn acquired_keys_are_renewed_while_waiting_for_the_rest() {
             };
             within(DEADLINE, "the first key is renewed", renewed).await;
             waiting.abort();
-            eventually("the cancelled acquire releases the first key", || {
-                !store.exists(&keys[0])
-            })
-            .await;
+            store.until_released([&keys[0]]).await;
         }
         last.unlock().await.unwrap();
     }
@@ -473,7 +455,7 @@ async fn a_key_of_another_kind_is_refused_and_named_in_the_error() {
             .to_string();
         assert!(told.contains(&keys[1]) && told.contains("holds"), "{told}");
     }
-    until_free(&server, &[keys[0].clone(), keys[2].clone()]).await;
+    until_released([&server], &[keys[0].clone(), keys[2].clone()]).await;
     reader.unlock().await.unwrap();
 }
 
@@ -565,10 +547,7 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaks_no_key() {
                     "`close` should succeed after the acquire is dropped at poll {times}: \
                      {closed:?}"
                 );
-                eventually("P10: all keys of the dropped acquire are deleted", || {
-                    keys.iter().all(|key| !store.exists(key))
-                })
-                .await;
+                store.until_released(&keys).await;
                 if is_done {
                     assert!(times > 1, "the acquire should need more than one poll");
                     break;
@@ -639,19 +618,13 @@ async fn closing_the_locker_releases_all_keys() {
         store.until_waiting(&keys[2]).await;
         locker.close(DEADLINE).await.unwrap();
         assert!(matches!(done(waiting).await, Err(Error::Closed { .. })));
-        eventually("`close` releases the waiting acquire's first key", || {
-            !store.exists(&keys[0])
-        })
-        .await;
+        store.until_released([&keys[0]]).await;
         last.unlock().await.unwrap();
         let guard = other.all(&keys).lock().await.unwrap();
         other.close(DEADLINE).await.unwrap();
         assert_eq!(guard.lost_reason(), Some(LostReason::Closed));
         assert!(matches!(guard.unlock().await, Err(Error::Lost(_))));
-        eventually("all keys of the lock are deleted", || {
-            keys.iter().all(|k| !store.exists(k))
-        })
-        .await;
+        store.until_released(&keys).await;
     }
 }
 

@@ -118,10 +118,7 @@ async fn p9_a_lease_handed_to_a_leaked_future_is_released() {
     poll_pending(&mut leaked);
     std::mem::forget(leaked);
     drop(first);
-    eventually("the lease handed to the leaked future is released", || {
-        !server.exists(lock.key())
-    })
-    .await;
+    until_released([&server], [lock.key()]).await;
     drop(done(wait_for(&lock)).await);
 }
 

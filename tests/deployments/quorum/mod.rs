@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use redlease::{Error, Locker, LostReason};
-use testkit::{DEADLINE, Server, Servers, eventually, unique_key};
+use testkit::{DEADLINE, Server, Servers, eventually, unique_key, until_released};
 
 use crate::common::waiters::{scripts, tracked};
 
@@ -24,10 +24,7 @@ async fn a_guard_has_its_key_on_every_server_and_a_release_frees_them_all() {
     assert!(guard.fencing_token() > 0);
     guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
-    eventually("the key is deleted from every server", || {
-        servers.with_key(&key) == 0
-    })
-    .await;
+    until_released(&servers.0, [&key]).await;
 }
 
 #[tokio::test]
@@ -46,10 +43,7 @@ async fn acquire_renew_and_release_each_cost_one_request_per_server() {
         guard.renew().await.unwrap();
         guard.unlock().await.unwrap();
         // The release reaches the slowest server in the background.
-        eventually("the key is deleted from every server", || {
-            servers.with_key(lock.key()) == 0
-        })
-        .await;
+        until_released(&servers.0, [lock.key()]).await;
     };
     // Exclude the check that is sent for any lock held for more than 50 ms.
     let steps = |server: &Server| scripts(server) as i64 - tracked(server) as i64;
@@ -98,11 +92,7 @@ async fn the_lock_of_another_client_on_a_majority_is_respected() {
     let holder = lock.holder().await.unwrap().unwrap();
     assert_eq!(holder.value, b"another");
     assert!(holder.ttl.is_some());
-    eventually(
-        "the failed attempt's key is deleted from the free server",
-        || servers.0[2].get(lock.key()).is_none(),
-    )
-    .await;
+    until_released([&servers.0[2]], [lock.key()]).await;
     let () = servers.0[0].command(&["DEL", lock.key()]);
     // One attempt is not enough if a free server is slow to reply.
     let guard = lock.try_lock_for(DEADLINE).await.unwrap();
@@ -142,24 +132,17 @@ async fn p10_a_cancelled_acquire_leaves_no_key() {
     })
     .await;
     task.abort();
-    eventually("the key is deleted from the first server", || {
-        servers.0[0].get(&key).is_none()
-    })
-    .await;
+    until_released([&servers.0[0]], [&key]).await;
     for server in &servers.0[1..] {
         server.thaw();
     }
     // The requests sent to the other servers run now: first the acquire, then the release.
     eventually(
         "the thawed servers have run the acquire and the release",
-        || {
-            servers.0[1..].iter().all(|server| {
-                let calls = server.calls("evalsha") + server.calls("eval");
-                calls >= 2 && server.get(&key).is_none()
-            })
-        },
+        || servers.0[1..].iter().all(|server| scripts(server) >= 2),
     )
     .await;
+    until_released(&servers.0, [&key]).await;
 }
 
 #[tokio::test]
@@ -175,12 +158,10 @@ async fn a_lost_race_leaves_no_key_on_a_frozen_server() {
     servers.0[2].thaw();
     eventually(
         "the thawed server has run the acquire and the release",
-        || {
-            let calls = servers.0[2].calls("evalsha") + servers.0[2].calls("eval");
-            calls >= 2 && servers.0[2].get(lock.key()).is_none()
-        },
+        || scripts(&servers.0[2]) >= 2,
     )
     .await;
+    until_released([&servers.0[2]], [lock.key()]).await;
 }
 
 #[tokio::test]
@@ -199,10 +180,7 @@ async fn p4_force_release_frees_every_server_and_the_holder_is_notified() {
     drop(guard);
     assert!(lock.holder().await.unwrap().is_none());
     assert!(!lock.force_release().await.unwrap());
-    eventually("the key is deleted from every server", || {
-        servers.with_key(lock.key()) == 0
-    })
-    .await;
+    until_released(&servers.0, [lock.key()]).await;
 }
 
 #[tokio::test]
@@ -220,10 +198,7 @@ async fn a_key_overwritten_on_a_majority_is_reported_as_stolen() {
     }
     assert!(matches!(guard.renew().await, Err(Error::Lost(_))));
     assert!(matches!(guard.lost_reason(), Some(LostReason::Stolen)));
-    eventually("our key is deleted from the remaining server", || {
-        servers.0[0].get(lock.key()).is_none()
-    })
-    .await;
+    until_released([&servers.0[0]], [lock.key()]).await;
     assert!(matches!(guard.unlock().await, Err(Error::Lost(_))));
 }
 
@@ -250,10 +225,7 @@ async fn unlocking_is_an_error_only_if_a_majority_has_lost_the_key() {
         let () = server.command(&["DEL", lock.key()]);
     }
     assert!(matches!(guard.unlock().await, Err(Error::Lost(_))));
-    eventually("the key is deleted from every server", || {
-        servers.with_key(lock.key()) == 0
-    })
-    .await;
+    until_released(&servers.0, [lock.key()]).await;
 }
 
 #[tokio::test]

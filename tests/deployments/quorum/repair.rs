@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use redlease::{LockGuard, Locker, LostReason};
-use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key};
+use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key, until_released};
 
 /// Long enough that nothing expires during a test.
 const TTL: Duration = Duration::from_secs(600);
@@ -43,10 +43,7 @@ async fn p4_a_repair_does_not_undo_force_release() {
     let (first, key) = (&servers.0[0], guard.key());
     let lock = operator.mutex(key);
     let forcing = tokio::spawn(async move { lock.force_release().await });
-    eventually("the key is deleted from the first server", || {
-        !first.exists(key)
-    })
-    .await;
+    until_released([first], [key]).await;
     for _ in 0..20 {
         guard.renew().await.unwrap();
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -70,10 +67,7 @@ async fn the_holder_after_force_release_is_repaired() {
     until_everywhere(&servers, &forced).await;
     assert!(lock.force_release().await.unwrap());
     drop(forced);
-    eventually("the key is deleted from every server", || {
-        servers.with_key(lock.key()) == 0
-    })
-    .await;
+    until_released(&servers.0, [lock.key()]).await;
     // Prevent the next holder from writing anything on this server.
     let () = servers.0[0].command(&["SET", lock.key(), "another"]);
     let guard = lock.lock().await.unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlease::{Lock, LostReason};
-use testkit::{Cluster, DEADLINE, Server, eventually, key_in, slot_of};
+use testkit::{Cluster, DEADLINE, Server, eventually, key_in, slot_of, until_released};
 
 use super::{Pair, assert_unconfirmed, builder, each_kind, impatient};
 use crate::common::waiters::{done, poll_pending, wait_for, within};
@@ -95,10 +95,7 @@ async fn p9_a_dropped_or_unpolled_call_does_not_block_other_calls() {
     drop(dropped);
     pair.replica.thaw();
     let _guard = done(wait_for(&locker.mutex("other"))).await;
-    eventually("the dropped call's key is deleted", || {
-        !pair.master.exists("dropped")
-    })
-    .await;
+    until_released([&pair.master], ["dropped"]).await;
 }
 
 #[tokio::test]

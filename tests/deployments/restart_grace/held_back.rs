@@ -119,7 +119,7 @@ async fn p15_into_lease_fails_if_the_grace_period_outlasts_the_lease() {
     proxy.cut();
     until_in_grace(&locker.mutex("k")).await;
     assert_in_grace(within(DEADLINE, "`into_lease` returns", guard.into_lease()).await);
-    eventually("the key is deleted", || !server.exists("held")).await;
+    until_released([&server], ["held"]).await;
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use rustix::process::{Signal, kill_process};
-use testkit::{Server, eventually_blocking};
+use testkit::{Server, until_released_blocking};
 
 use crate::common::{
     PROGRAM, Running, as_pid, ask, end_of, eventually_waiting, keys_left, run, with_lock,
@@ -217,7 +217,7 @@ fn a_daemon_started_by_the_command_keeps_running_without_the_lock() {
         if let Some(signal) = signal {
             running.signal(signal);
         }
-        eventually_blocking("the lock is released", || !server.exists("job"));
+        until_released_blocking([&server], ["job"]);
         assert_eq!(running.end().code, Some(3));
         kill_process(daemon, Signal::KILL).expect("the daemon should outlive with_lock");
     }

@@ -6,7 +6,7 @@ use std::fs;
 use std::process::{Command, Stdio};
 
 use rustix::process::{Signal, kill_process};
-use testkit::{Server, eventually_blocking};
+use testkit::{Server, eventually_blocking, until_released_blocking};
 
 use crate::common::{PROGRAM, Running, as_pid, ask, keys_left, lives, on_server};
 use crate::loss::UNWILLING;
@@ -134,5 +134,5 @@ fn in_the_background_an_interrupt_for_with_lock_alone_reaches_the_command() {
     let (mut running, pid) = in_the_background(&server, "read line", command);
     kill_process(as_pid(&pid), Signal::INT).unwrap();
     assert_eq!(running.line(), "interrupted");
-    eventually_blocking("the lock is released", || !server.exists("job"));
+    until_released_blocking([&server], ["job"]);
 }
