@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 /// A timeout that is longer than anything takes on a slow machine. Reaching it is a failure.
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
-/// How often a condition is polled.
+/// How often a condition is polled at first.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The timeout for servers to reach agreement, which takes longer. A sentinel that was starved of
@@ -25,33 +25,47 @@ pub fn unique_key() -> String {
 
 /// Blocks until `done` returns `true`, without needing a runtime. Panics after [`DEADLINE`].
 pub fn eventually_blocking(what: &str, mut done: impl FnMut() -> bool) {
-    let until = Instant::now() + DEADLINE;
+    let began = Instant::now();
     while !done() {
-        assert!(Instant::now() < until, "timed out waiting until: {what}");
-        std::thread::sleep(POLL_INTERVAL);
+        assert!(
+            began.elapsed() < DEADLINE,
+            "timed out waiting until: {what}"
+        );
+        std::thread::sleep(backoff(began.elapsed()));
     }
 }
 
 /// Waits until `done` returns `true`. Panics after [`DEADLINE`].
 pub async fn eventually(what: &str, done: impl FnMut() -> bool) {
-    poll_until(what, DEADLINE, POLL_INTERVAL, done).await;
+    poll_until(what, DEADLINE, backoff, done).await;
 }
 
 /// Waits until `done` reports that the servers have reached agreement. Panics after
 /// [`CONVERGENCE_TIMEOUT`].
 pub(crate) async fn eventually_converged(what: &str, done: impl FnMut() -> bool) {
-    poll_until(what, CONVERGENCE_TIMEOUT, SLOW_POLL_INTERVAL, done).await;
+    poll_until(what, CONVERGENCE_TIMEOUT, |_| SLOW_POLL_INTERVAL, done).await;
 }
 
 /// Like [`eventually_converged`], but polls often enough to tell when it happened.
 pub(crate) async fn eventually_converged_fast(what: &str, done: impl FnMut() -> bool) {
-    poll_until(what, CONVERGENCE_TIMEOUT, POLL_INTERVAL, done).await;
+    poll_until(what, CONVERGENCE_TIMEOUT, |_| POLL_INTERVAL, done).await;
 }
 
-async fn poll_until(what: &str, limit: Duration, every: Duration, mut done: impl FnMut() -> bool) {
-    let until = Instant::now() + limit;
+async fn poll_until(
+    what: &str,
+    limit: Duration,
+    pause_after: fn(Duration) -> Duration,
+    mut done: impl FnMut() -> bool,
+) {
+    let began = Instant::now();
     while !done() {
-        assert!(Instant::now() < until, "timed out waiting until: {what}");
-        tokio::time::sleep(every).await;
+        assert!(began.elapsed() < limit, "timed out waiting until: {what}");
+        tokio::time::sleep(pause_after(began.elapsed())).await;
     }
+}
+
+/// Returns the pause before the next poll. Most polls open a connection, so a long wait that polled
+/// at the initial rate would take CPU time away from the other tests.
+fn backoff(waited: Duration) -> Duration {
+    (waited / 20).clamp(POLL_INTERVAL, SLOW_POLL_INTERVAL)
 }

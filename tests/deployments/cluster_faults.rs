@@ -497,7 +497,8 @@ async fn an_unassigned_slot_is_unavailable_until_it_is_assigned() {
         node.command::<()>(&["CLUSTER", "DELSLOTS", &words]);
     }
     let lock = locker.mutex(key_in(slot));
-    let error = in_time("try_lock returns", lock.try_lock())
+    let impatient = lock.clone().outage_limit(Duration::from_secs(1));
+    let error = in_time("try_lock returns", impatient.try_lock())
         .await
         .unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");

@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key, until_released};
 use tokio::task::JoinSet;
@@ -88,12 +89,12 @@ async fn p13_one_try_wins_on_five_servers() {
 
 #[tokio::test]
 async fn p13_one_try_wins_while_a_server_is_down() {
-    for count in [3, 5] {
-        let mut servers = Servers::start(count);
+    let check = async |mut servers: Servers| {
         let hosts = hosts(&servers).await;
         servers.0[0].kill();
         assert_one_winner(&hosts).await;
-    }
+    };
+    join_all([3, 5].map(Servers::start).map(check)).await;
 }
 
 #[tokio::test]

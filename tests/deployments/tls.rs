@@ -6,6 +6,7 @@ use std::error::Error as _;
 use std::time::{Duration, Instant};
 
 use certificates::Authority;
+use futures_util::future::join_all;
 use redlease::redis::{Client, ClientTlsConfig, TlsCertificates};
 use redlease::{Builder, Error, Locker, blocking};
 #[cfg(not(feature = "tls"))]
@@ -237,14 +238,15 @@ async fn p13_a_server_that_hangs_is_unavailable_with_tls_and_without() {
     let authority = Authority::new();
     let server = server!(Tls::new(&authority, authority.server()));
     server.freeze();
-    for url in [server.url(), server.tls_url()] {
+    let check = async |url: String| {
         let error = Locker::connect(&url)
             .await
             .expect_err("connecting to a frozen server should fail");
         let text = text(&error);
         assert!(matches!(error, Error::Unavailable { .. }), "{text}");
         assert!(!text.contains("rather than"), "{text}");
-    }
+    };
+    join_all([server.url(), server.tls_url()].map(check)).await;
     server.thaw();
     let locker = trusting(&authority).connect(server.tls_url()).await;
     locker.expect("connecting should succeed after the server is thawed");

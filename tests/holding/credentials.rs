@@ -138,9 +138,9 @@ async fn p13_guards_and_waiters_survive_token_rotation() {
                 service.calls() >= before + 2
             })
             .await;
-            // Wait for longer than the lease would last without a renewal.
-            eventually("more than one TTL has elapsed", || {
-                killed.elapsed() > ttl + ttl / 5
+            // Only a request that was sent after the kill can move the deadline this far.
+            eventually("the lease is renewed with the new token", || {
+                killed.elapsed() + guard.remaining() > ttl
             })
             .await;
             assert!(

@@ -27,7 +27,7 @@ async fn p13_leases_and_waiters_survive_a_proxy_that_closes_idle_connections() {
     logs::capture();
     let server = Server::start();
     let proxy = HaProxy::in_front_of(server.port, IDLE);
-    for query in ["", "?protocol=2"] {
+    let check = async |query: &str| {
         let url = format!("{}{query}", proxy.url());
         let (a, b) = (Locker::connect(&url).await, Locker::connect(&url).await);
         let (a, b) = (a.unwrap(), b.unwrap());
@@ -65,7 +65,8 @@ async fn p13_leases_and_waiters_survive_a_proxy_that_closes_idle_connections() {
         assert!(guard.unlock().await.is_ok(), "{query}");
         drop((a, b));
         until_only_fences_are_left(&server).await;
-    }
+    };
+    join_all(["", "?protocol=2"].map(check)).await;
     let server = proxy.server();
     let (opened, closed) = ("connection to redis was opened", "redis was closed");
     assert!(logs::count(&server, opened) > 4);

@@ -5,6 +5,7 @@ use std::error::Error as _;
 use std::ops::RangeInclusive;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use futures_util::future::join_all;
 use redlease::{Error, Locker, blocking};
 use testkit::*;
 
@@ -54,12 +55,12 @@ fn assert_names_cluster(error: &Error) {
 
 #[tokio::test]
 async fn connect_refuses_a_node_of_a_cluster_with_several_masters() {
-    for shares in [
+    let layouts = [
         [&[0..=8191][..], &[8192..=16383]],
         [&[0..=5000, 12000..=16383], &[5001..=11999]],
         [&[0..=0], &[1..=16383]],
-    ] {
-        let servers = cluster(&shares).await;
+    ];
+    for servers in join_all(layouts.iter().map(|shares| cluster(shares))).await {
         for server in &servers {
             for query in ["", "?protocol=2"] {
                 let url = format!("{}{query}", server.url());

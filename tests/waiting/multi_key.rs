@@ -339,7 +339,7 @@ async fn p4_a_stolen_key_is_reported_immediately() {
 #[tokio::test]
 async fn acquired_keys_are_renewed_while_waiting_for_the_rest() {
     let ttl = Duration::from_secs(3);
-    for (store, keys) in stores() {
+    let check = async |(store, keys): (Store, [String; 3])| {
         let (locker, other) = (store.locker().await, store.locker().await);
         let last = other.mutex(&keys[2]).ttl(TTL).lock().await.unwrap();
         let first = other.mutex(&keys[0]);
@@ -370,7 +370,8 @@ async fn acquired_keys_are_renewed_while_waiting_for_the_rest() {
             store.until_released([&keys[0]]).await;
         }
         last.unlock().await.unwrap();
-    }
+    };
+    join_all(stores().map(check)).await;
 }
 
 #[tokio::test]

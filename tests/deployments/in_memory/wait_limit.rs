@@ -18,26 +18,33 @@ async fn a_wait_limit_counts_from_each_call() {
         .zip(exclusive_locks(&there))
     {
         let _held = lock.clone().ttl(DAY).lock().await.unwrap();
-        // Every simulated second costs CPU time, so only one call waits for a whole day.
-        let for_a_day = (lock.key() == "mutex").then(|| (lock.clone(), DAY, 1));
-        let cases = [(lock, SECOND, 2), (other, 30 * SECOND, 2)];
-        for (lock, limit, calls) in cases.into_iter().chain(for_a_day) {
+        for (lock, limit) in [(lock, SECOND), (other, 30 * SECOND)] {
             let lock = lock.wait_limit(limit);
-            for _ in 0..calls {
-                let began = Instant::now();
-                let error = lock.lock().await.unwrap_err();
-                assert!(matches!(error, Error::Taken { .. }), "{error:?}");
-                let late = began
-                    .elapsed()
-                    .checked_sub(limit)
-                    .expect("the call must not fail before its wait limit");
-                assert!(
-                    late < SECOND / 10,
-                    "the call should fail at its wait limit, but was {late:?} late"
-                );
-            }
+            assert_taken_after(&lock, limit).await;
+            assert_taken_after(&lock, limit).await;
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_limit_of_a_day_ends_on_time() {
+    let lock = InMemory::new().locker().mutex("mutex");
+    let _held = lock.clone().ttl(DAY).lock().await.unwrap();
+    assert_taken_after(&lock.wait_limit(DAY), DAY).await;
+}
+
+async fn assert_taken_after(lock: &Lock, limit: Duration) {
+    let began = Instant::now();
+    let error = lock.lock().await.unwrap_err();
+    assert!(matches!(error, Error::Taken { .. }), "{error:?}");
+    let late = began
+        .elapsed()
+        .checked_sub(limit)
+        .expect("the call must not fail before its wait limit");
+    assert!(
+        late < SECOND / 10,
+        "the call should fail at its wait limit, but was {late:?} late"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -114,7 +114,7 @@ async fn p14_fencing_counter_updates_wait_for_replicas() {
 async fn p14_an_unconfirmed_renewal_does_not_move_the_deadline() {
     let pair = Pair::start();
     let locker = pair.locker().await;
-    let locks = each_kind(&locker);
+    let locks = each_kind(&locker).map(|lock| lock.outage_limit(Duration::from_secs(2)));
     let guards = join_all(locks.iter().map(Lock::lock)).await;
     // A renewal must write even if it would not extend the key's TTL.
     let longer = (2 * DAY).as_millis().to_string();

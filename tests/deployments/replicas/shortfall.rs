@@ -163,7 +163,10 @@ async fn p14_a_cluster_sends_wait_to_the_master_that_ran_the_script_only() {
     let builder = builder().renew_every(Duration::from_millis(100));
     let locker = builder.cluster(cluster.urls()).await.unwrap();
     let (short, whole) = (0, 1);
-    let held = locker.mutex(cluster.key_at(whole)).lock().await.unwrap();
+    let held = locker
+        .mutex(cluster.key_at(whole))
+        .outage_limit(Duration::from_secs(3));
+    let held = held.lock().await.unwrap();
     let slot = slot_of(held.key()) + 1;
     let moving = key_in(slot);
     let replica = &cluster.nodes[cluster.replicas_of(short)[0]];
