@@ -75,6 +75,7 @@ async fn lock_each(locker: &Locker, name: &str, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: scale test"]
 async fn distinct_keys_leave_only_expiring_counters_and_leak_no_memory() {
     let _serial = SERIAL.lock().await;
     let server = Server::start();
@@ -122,6 +123,7 @@ const ONE_OF_FEW_PERMITS: NewLock = |locker, name| locker.permit(name, 8);
 const TWO_KEYS: NewLock = |locker, name| locker.all([name, &format!("{name}:2")]);
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn dropping_many_holders_of_one_key_scales_linearly() {
     for new_lock in [READER, PERMIT] {
         assert_linear(2_000, async |locker, _, count| {
@@ -137,6 +139,7 @@ async fn dropping_many_holders_of_one_key_scales_linearly() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn relocking_a_key_with_many_holders_scales_linearly() {
     for new_lock in [READER, PERMIT] {
         assert_linear(300, async |locker, _, count| {
@@ -161,6 +164,7 @@ async fn relocking_a_key_with_many_holders_scales_linearly() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn serving_many_local_waiters_of_one_key_scales_linearly() {
     for new_lock in [MUTEX, WRITER, ONE_OF_FEW_PERMITS, TWO_KEYS] {
         assert_linear(200, async |locker, _, count| {
@@ -176,6 +180,7 @@ async fn serving_many_local_waiters_of_one_key_scales_linearly() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn granting_a_key_to_many_waiters_in_redis_scales_linearly() {
     assert_linear(300, async |locker, server, count| {
         let other = connect(server).await;

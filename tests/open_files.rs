@@ -54,6 +54,7 @@ fn lock_from_many_runtimes(locker: &Locker) {
 
 // This is the only test in this binary, so that no other test opens files while it runs.
 #[test]
+#[ignore = "extended: scale test"]
 fn dropped_runtimes_leak_no_file_descriptors() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);

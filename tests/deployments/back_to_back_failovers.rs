@@ -176,6 +176,7 @@ async fn failovers(count: usize) {
 
 /// Runs four failovers, one of each kind. Set `REDLEASE_FAILOVERS` to change the number.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: soak test"]
 async fn p8_nothing_hangs_or_leaks_over_failovers_and_each_loss_is_reported() {
     let count = std::env::var("REDLEASE_FAILOVERS");
     failovers(count.map_or(4, |count| {

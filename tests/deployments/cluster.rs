@@ -224,6 +224,7 @@ async fn renewed_beyond(guards: &[LockGuard], moment: Instant) {
 /// Most companion keys of a shared lock do not exist, so a node rejects requests that declare all
 /// of them until the migration has finished.
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_no_shared_lock_is_lost_while_its_slot_moves() {
     let cluster = Cluster::three_masters();
     let locker = locker(&cluster).await;

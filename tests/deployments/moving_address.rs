@@ -123,6 +123,7 @@ impl Demoted {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_holder_leaves_a_demoted_master() {
     for options in ["", "?protocol=resp2"] {
         let check = async |(lock, _demoted): (Lock, Demoted)| {

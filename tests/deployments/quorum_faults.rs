@@ -107,6 +107,7 @@ async fn p2_any_two_of_three_servers_are_sufficient() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn p2_any_three_of_five_servers_are_sufficient() {
     check_each_combination_of_dead_servers(5).await;
 }

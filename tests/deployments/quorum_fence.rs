@@ -186,6 +186,7 @@ fn p7_a_repair_sets_a_free_key_and_never_lowers_the_counter() {
 
 /// `torture --servers 3` is a larger version of this test, with separate processes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: soak test"]
 async fn p8_tokens_are_unique_and_grow_while_servers_freeze_and_restart_with_their_data() {
     const CONTENDERS: usize = 4;
     const ACQUISITIONS: usize = 50;

@@ -74,6 +74,7 @@ async fn assert_locks_are_exclusive(url: &str) {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs twemproxy"]
 async fn p1_locks_exclude_behind_twemproxy() {
     let (_servers, ports) = shards();
     for proxy in [
@@ -114,6 +115,7 @@ async fn p1_locks_exclude_behind_a_proxy_whose_user_may_not_access_the_probe_key
 }
 
 #[tokio::test]
+#[ignore = "extended: needs twemproxy"]
 async fn p13_locks_due_at_the_same_time_are_each_renewed_on_their_own_shard() {
     const SHORT: Duration = Duration::from_secs(4);
     let (_servers, ports) = shards();
@@ -136,6 +138,7 @@ async fn p13_locks_due_at_the_same_time_are_each_renewed_on_their_own_shard() {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs twemproxy"]
 async fn a_commit_accepts_only_keys_on_the_shard_of_its_lock() {
     let (_servers, ports) = shards();
     let set = |key: &str| redis::pipe().set(key, "written").ignore().clone();
@@ -160,19 +163,29 @@ async fn a_single_server_is_detected_as_unsharded_and_the_probe_leaves_no_keys()
     let server = Server::start();
     server.add_user("ann", &["~app:*", "~{app:*", "&*", "+@all", "-info"]);
     server.add_user("bob", &["~app:k", "~{app:k}:*", "~app:data", "&*", "+@all"]);
+    let as_user = |name: &str| server.url().replace("//", &format!("//{name}:pw@"));
+    assert_unsharded(&server, &[server.url(), as_user("ann"), as_user("bob")]).await;
+}
+
+#[tokio::test]
+#[ignore = "extended: needs HAProxy and twemproxy"]
+async fn a_single_server_behind_a_proxy_is_detected_as_unsharded() {
+    let server = Server::start();
     let haproxy = HaProxy::in_front_of(server.port, DEADLINE);
     let twemproxy = Twemproxy::in_front_of(&[server.port]);
-    let as_user = |name: &str| server.url().replace("//", &format!("//{name}:pw@"));
-    let urls = [server.url(), haproxy.url(), twemproxy.url()];
-    for url in urls.into_iter().chain(["ann", "bob"].map(as_user)) {
+    assert_unsharded(&server, &[haproxy.url(), twemproxy.url()]).await;
+}
+
+async fn assert_unsharded(server: &Server, urls: &[String]) {
+    for url in urls {
         server.command::<()>(&["FLUSHALL"]);
-        let locker = Locker::builder().prefix("app:").connect(&url).await;
+        let locker = Locker::builder().prefix("app:").connect(url).await;
         let locker = locker.unwrap();
         assert_eq!(server.command::<u64>(&["DBSIZE"]), 0, "{url}");
         let guard = locker.mutex("k").ttl(TTL).lock().await.unwrap();
         // With several servers behind the proxy, this key would need the lock's hash tag.
         let pipeline = redis::pipe().set("app:data", 1).ignore().clone();
-        guard.commit::<()>(&pipeline).await.expect(&url);
+        guard.commit::<()>(&pipeline).await.expect(url);
         guard.unlock().await.unwrap();
     }
 }

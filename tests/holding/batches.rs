@@ -403,6 +403,7 @@ async fn p13_each_acquire_in_an_unanswered_batch_has_its_own_time_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "extended: soak test"]
 async fn p13_a_thread_blocked_while_holding_a_lock_does_not_delay_other_tasks() {
     const BLOCK: Duration = Duration::from_secs(2);
     let server = Server::start();
@@ -444,6 +445,7 @@ async fn longest_cycle(lock: Lock, blocked: Arc<AtomicBool>) -> Duration {
 
 /// The blocked thread may stall the connection too, until a request times out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+#[ignore = "extended: soak test"]
 async fn p13_a_thread_blocked_while_acquiring_delays_other_tasks_by_at_most_a_timeout() {
     const BLOCK: Duration = Duration::from_secs(8);
     let server = Arc::new(Server::start());

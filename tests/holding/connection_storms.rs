@@ -63,6 +63,7 @@ async fn many_first_calls_send_each_script_once() {
 
 /// The handshakes may be the reason why the server is slow, so more of them would make it worse.
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn many_lockers_that_reconnect_concurrently_do_not_multiply_their_attempts() {
     const LOCKERS: usize = 50;
     let _turn = MANY_LOCKERS.lock().await;
@@ -135,6 +136,7 @@ async fn p13_hanging_servers_do_not_block_a_second_connection_attempt_to_others(
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn p13_many_lockers_on_a_hanging_server_do_not_cost_a_lease_on_another() {
     const LOCKERS: usize = 40;
     let _turn = MANY_LOCKERS.lock().await;

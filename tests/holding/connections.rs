@@ -187,6 +187,7 @@ async fn p4_a_quorum_needs_a_majority_that_accepts_both_connections() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_cannot_be_opened() {
     let server = Server::start();
     let mut control = server.client();
@@ -694,6 +695,7 @@ async fn p13_a_connection_that_breaks_while_it_is_opened_is_not_a_refusal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+#[ignore = "extended: long real-time wait"]
 async fn p13_a_blocked_worker_thread_does_not_stall_requests_on_other_threads() {
     const BLOCK: Duration = Duration::from_secs(8);
     let server = Server::start();

@@ -215,6 +215,7 @@ async fn credentials_from_the_provider_override_the_url() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_a_provider_that_fails_panics_or_hangs_is_an_outage() {
     let Some(server) = server_with("token") else {
         return;

@@ -75,6 +75,7 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "extended: soak test"]
 async fn other_leases_survive_many_tasks_relocking_the_same_name() {
     assert_survives(|lock| async move {
         for _ in 0..3 {
@@ -85,12 +86,14 @@ async fn other_leases_survive_many_tasks_relocking_the_same_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "extended: soak test"]
 async fn other_leases_survive_many_tasks_dropping_guards() {
     assert_survives(|lock| async move { drop(lock.lock().await.unwrap()) }).await;
 }
 
 /// The cleanup for a cancelled call is sent over that call's connection, and bypasses the queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "extended: scale test"]
 async fn the_cleanup_backlog_of_cancelled_calls_is_bounded() {
     const TASKS: usize = 1_000;
     /// One cleanup per task, plus the queued and in-flight ones, with room to spare.
@@ -117,6 +120,7 @@ async fn the_cleanup_backlog_of_cancelled_calls_is_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "extended: soak test"]
 async fn p10_other_leases_survive_many_tasks_cancelling_calls() {
     assert_survives(|lock| async move {
         let mut call = Box::pin(lock.lock());
@@ -130,6 +134,7 @@ async fn p10_other_leases_survive_many_tasks_cancelling_calls() {
 
 /// If a request had to wait for capacity on the connection, its cleanup could overtake it.
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn p10_a_connection_accepts_any_number_of_requests_at_their_first_poll() {
     const CALLS: usize = 5_000;
     let server = Server::start();
@@ -155,6 +160,7 @@ async fn p10_a_connection_accepts_any_number_of_requests_at_their_first_poll() {
 }
 
 #[test]
+#[ignore = "extended: soak test"]
 fn other_leases_survive_many_threads_making_blocking_calls() {
     const THREADS: usize = 200;
     const MAX_TAKEN: usize = 3_000;
@@ -268,6 +274,7 @@ async fn p13_guards_that_are_dropped_in_an_outage_are_released_after_it() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn p9_a_master_that_hangs_does_not_hold_up_the_releases_at_other_masters() {
     let cluster = Cluster::with(&ClusterOptions {
         replicas: 0,

@@ -79,6 +79,7 @@ fn an_exit_right_after_a_loss_warns_about_the_keys_that_remain() {
 }
 
 #[test]
+#[ignore = "extended: long real-time wait"]
 fn p12_an_exit_soon_after_an_outage_releases_a_lock_that_survived_it() {
     for scenario in ["survivor", "survivor, last handle"] {
         let server = Server::start();

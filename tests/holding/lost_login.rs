@@ -175,6 +175,7 @@ async fn a_forbidden_key_is_refused_and_reconnects_are_rate_limited() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_a_forbidden_key_does_not_affect_other_leases_while_the_provider_is_down() {
     let Some(server) = Server::with_command("ACL") else {
         return;

@@ -192,6 +192,7 @@ async fn run_contention(lockers: [Locker; 3], name: fn(&Locker, &str) -> Lock) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "extended: soak test"]
 async fn p1_p8_p9_exclusion_holds_under_a_random_mix_of_releases_and_cancellations() {
     let server = Server::start();
     let memory = InMemory::new();

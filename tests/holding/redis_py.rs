@@ -26,6 +26,7 @@ fn redis_py(server: &Server) -> Peer {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs redis-py"]
 async fn a_redis_py_lock_and_a_mutex_exclude_each_other() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.unwrap();
@@ -36,6 +37,7 @@ async fn a_redis_py_lock_and_a_mutex_exclude_each_other() {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs redis-py"]
 async fn a_redis_py_lock_and_a_multi_key_lock_exclude_each_other() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.unwrap();

@@ -41,6 +41,7 @@ async fn holds_while_connections_break(proxy: &Proxy, builder: Builder, url: Str
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_a_lease_survives_broken_connections_over_a_slow_link() {
     let server = Server::start();
     let proxy = proxy_with_latency(server.port, ROUND_TRIP);
@@ -49,6 +50,7 @@ async fn p13_a_lease_survives_broken_connections_over_a_slow_link() {
 
 #[cfg(feature = "tls")]
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_a_lease_survives_broken_connections_over_a_slow_link_with_tls() {
     let authority = Authority::new();
     let Some(server) = Server::with_tls(Tls::new(&authority, authority.server())) else {

@@ -47,6 +47,7 @@ async fn concurrent_waiters_for_a_key_log_its_holder_once() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn leases_lost_in_an_outage_are_logged_as_one_warning_and_a_count() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
@@ -117,6 +118,7 @@ async fn waiting_for_a_key_without_a_ttl_is_logged_after_30_seconds_in_memory() 
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn waiting_for_a_key_without_a_ttl_is_logged_after_30_seconds_on_a_server() {
     let server = Server::start();
     let lock = logging_locker_without_flush(&server.url(), "endless")

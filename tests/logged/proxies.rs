@@ -23,6 +23,7 @@ fn connections_received(server: &Server) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs HAProxy"]
 async fn p13_leases_and_waiters_survive_a_proxy_that_closes_idle_connections() {
     logs::capture();
     let server = Server::start();
@@ -63,10 +64,9 @@ async fn p13_leases_and_waiters_survive_a_proxy_that_closes_idle_connections() {
             .unwrap()
             .expect("the lock should be free");
         assert!(guard.unlock().await.is_ok(), "{query}");
-        drop((a, b));
-        until_only_fences_are_left(&server).await;
     };
     join_all(["", "?protocol=2"].map(check)).await;
+    until_only_fences_are_left(&server).await;
     let server = proxy.server();
     let (opened, closed) = ("connection to redis was opened", "redis was closed");
     assert!(logs::count(&server, opened) > 4);
@@ -84,6 +84,7 @@ async fn p13_leases_and_waiters_survive_a_proxy_that_closes_idle_connections() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_leases_and_waiters_survive_a_firewall_that_silently_drops_connections() {
     let check = async |query: &str| {
         let server = Server::start();

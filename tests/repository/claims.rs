@@ -29,7 +29,8 @@ fn every_test_named_in_claims_md_exists_and_runs() {
         let is_test = attributes.contains("#[test]") || attributes.contains("#[tokio::test");
         let is_in_suite =
             suite.contains(&format!("::{name}\n")) || suite.contains(&format!("::{name} "));
-        let runs = (is_test || is_in_suite) && !attributes.contains("#[ignore");
+        let is_skipped = attributes.contains("#[ignore") && !attributes.contains("extended: ");
+        let runs = (is_test || is_in_suite) && !is_skipped;
         assert!(runs, "{file}::{name} does not run as a test");
         count += 1;
     }

@@ -34,6 +34,7 @@ table of tokens [1, 0, 1, 1, 0]
 ";
 
 #[test]
+#[ignore = "extended: needs Python"]
 fn a_smaller_token_changes_no_row() {
     let chapter = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/fencing.md");
     let output = Command::new("python3")

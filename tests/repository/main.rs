@@ -6,3 +6,4 @@ mod layout;
 mod pages;
 mod pictures;
 mod quick_alias;
+mod test_rules;

@@ -236,6 +236,7 @@ async fn an_idle_guard_sends_three_requests_per_ttl() {
 /// This also holds on servers that ignore `NOLOOP` and notify a client of writes by its own
 /// scripts.
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn fifty_idle_guards_send_about_fifty_requests_a_second() {
     const GUARDS: usize = 50;
     const MOST: f64 = 60.0;
@@ -327,6 +328,7 @@ async fn ten_thousand_cycles_leave_only_fence_keys() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn a_thousand_guards_are_held_and_renewed_in_batches() {
     const GUARDS: usize = 1000;
     let server = Server::start();

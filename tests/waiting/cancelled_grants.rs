@@ -50,6 +50,7 @@ fn cancel_delay(round: usize) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: soak test"]
 async fn p10_p11_a_cancelled_waiters_grant_goes_to_the_next_process() {
     let server = Server::start();
     let lockers = [
@@ -81,6 +82,7 @@ async fn p10_p11_a_cancelled_waiters_grant_goes_to_the_next_process() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: soak test"]
 async fn p10_p11_a_cancelled_waiters_handover_goes_to_the_next_local_waiter() {
     let server = Server::start();
     let (here, there) = (connect(&server).await, connect(&server).await);

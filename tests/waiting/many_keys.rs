@@ -26,14 +26,14 @@ async fn try_within_limit(lock: &Lock) -> (Option<LockGuard>, Duration) {
     loop {
         let began = Instant::now();
         match lock.try_lock_for(LIMIT).await {
-            Err(Error::Unavailable { .. }) if began < end => until_released(lock).await,
+            Err(Error::Unavailable { .. }) if began < end => until_far_holds_nothing(lock).await,
             outcome => return (outcome.unwrap(), began.elapsed()),
         }
     }
 }
 
 /// Waits until the locker whose owner is "far" holds none of the keys.
-async fn until_released(lock: &Lock) {
+async fn until_far_holds_nothing(lock: &Lock) {
     let end = Instant::now() + DEADLINE;
     loop {
         let holders = lock.holders().await.unwrap().holders;
@@ -73,7 +73,7 @@ async fn assert_wait_limit_covers_all_keys(far: &Locker, near: &Locker) {
         took < one_after_another,
         "the keys must be requested concurrently, but it took {took:?}"
     );
-    until_released(&lock).await;
+    until_far_holds_nothing(&lock).await;
 }
 
 #[tokio::test]
@@ -106,6 +106,7 @@ async fn the_wait_limit_covers_all_keys_together_on_a_quorum() {
 /// watchdog runs on that thread because the clock is paused.
 #[cfg(target_os = "linux")]
 #[tokio::test(start_paused = true)]
+#[ignore = "extended: scale test"]
 async fn the_work_for_each_key_does_not_grow_with_the_number_of_keys() {
     use rustix::time::{ClockId, clock_gettime};
     use tokio::time::{advance, sleep};

@@ -125,6 +125,7 @@ impl Drop for Process {
 }
 
 #[tokio::test]
+#[ignore = "extended: soak test"]
 async fn p1_locking_keys_in_random_orders_causes_no_deadlock_or_overlap() {
     let server = Server::start();
     let started = Instant::now();

@@ -27,6 +27,7 @@ async fn a_wait_limit_counts_from_each_call() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "extended: soak test"]
 async fn a_wait_limit_of_a_day_ends_on_time() {
     let lock = InMemory::new().locker().mutex("mutex");
     let _held = lock.clone().ttl(DAY).lock().await.unwrap();

@@ -97,6 +97,7 @@ async fn p14_sentinel_has_two_holders_without_the_option_and_one_with_it() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p14_cluster_has_two_holders_without_the_option_and_one_with_it() {
     let network = Network::new();
     let cluster = Cluster::with(&ClusterOptions {

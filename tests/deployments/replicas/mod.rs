@@ -103,25 +103,30 @@ async fn a_server_that_rejects_wait_is_refused_by_eager_and_lazy_lockers() {
     let renamed = Server::with(&["--rename-command", "WAIT", ""]);
     let service = Proxy::in_front_of(server.port);
     service.answer("WAIT", "ERR unsupported command 'WAIT'");
+    assert_wait_is_refused(&server, url_of_ann(&server)).await;
+    assert_wait_is_refused(&renamed, renamed.url()).await;
+    assert_wait_is_refused(&server, service.url()).await;
+}
+
+#[tokio::test]
+#[ignore = "extended: needs twemproxy"]
+async fn a_proxy_that_hangs_up_on_wait_is_refused_by_eager_and_lazy_lockers() {
+    let server = Server::start();
     let twemproxy = Twemproxy::in_front_of(&[server.port]);
-    let urls = [
-        url_of_ann(&server),
-        renamed.url(),
-        service.url(),
-        twemproxy.url(),
-    ];
-    for url in urls {
-        let on_connecting = builder().connect(&url).await.unwrap_err();
-        let lazy = builder().connect_lazily(&url).unwrap();
-        let on_locking = lazy.mutex("k").lock().await.unwrap_err();
-        for cause in [refusal_cause(&on_connecting), refusal_cause(&on_locking)] {
-            assert!(cause.contains("wait_for_replicas needs"), "{url}: {cause}");
-        }
-        assert!(!server.exists("k") && !renamed.exists("k"));
-        Locker::connect(&url)
-            .await
-            .expect("connecting without wait_for_replicas should succeed");
+    assert_wait_is_refused(&server, twemproxy.url()).await;
+}
+
+async fn assert_wait_is_refused(server: &Server, url: String) {
+    let on_connecting = builder().connect(&url).await.unwrap_err();
+    let lazy = builder().connect_lazily(&url).unwrap();
+    let on_locking = lazy.mutex("k").lock().await.unwrap_err();
+    for cause in [refusal_cause(&on_connecting), refusal_cause(&on_locking)] {
+        assert!(cause.contains("wait_for_replicas needs"), "{url}: {cause}");
     }
+    assert!(!server.exists("k"));
+    Locker::connect(&url)
+        .await
+        .expect("connecting without wait_for_replicas should succeed");
 }
 
 #[tokio::test]

@@ -127,6 +127,7 @@ async fn p15_no_overlap_if_a_master_restarts_before_the_sentinels_notice() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p15_no_overlap_if_a_cluster_master_restarts() {
     // A master serves nothing for its first 2 seconds anyway.
     assert_grace_ends_overlap(2 * SHORT, async |first, second| {

@@ -81,6 +81,7 @@ async fn a_server_that_does_not_report_its_uptime_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs twemproxy"]
 async fn a_proxy_that_hangs_up_on_info_is_refused() {
     let server = Server::start();
     let twemproxy = Twemproxy::in_front_of(&[server.port]);

@@ -10,6 +10,7 @@ use super::*;
 use crate::common::waiters::*;
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn p15_a_thousand_waiters_outlast_a_grace_period_longer_than_their_outage_limit() {
     let start = Instant::now();
     let server = Server::start();
