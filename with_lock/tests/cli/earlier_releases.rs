@@ -8,17 +8,17 @@ use testkit::Servers;
 
 use crate::common::{PROGRAM, answered, ask, end_of, with_lock};
 
-/// The options that `--help` listed at `6bdd33f` and `1c432a1`, including those of the two
-/// subcommands. Both commits have the same options. Exit status 70 does not appear below, because
+/// The options that `--help` listed in 0.1.0 and 0.1.0-amended, including those of the two
+/// subcommands. Both releases have the same options. Exit status 70 does not appear below, because
 /// it is reserved for errors that should never happen.
 const OPTIONS: &str = "-c --command -n --no-wait -w --wait -E --conflict-exit-code -s --shared -x \
     --exclusive --permits --ttl --hold-at-least --grace -v --verbose -u --url --sentinel --cluster \
     --quorum --tls-ca --tls-cert --tls-key --json --force -h --help -V --version";
-/// The options added in `3e84ac7`.
-const OPTIONS_OF_3E84AC7: &str = "--nonblock --nonblocking --nb --timeout --max-hold --replicas \
+/// The options added in 0.2.0.
+const OPTIONS_OF_0_2_0: &str = "--nonblock --nonblocking --nb --timeout --max-hold --replicas \
     --restart-grace --owner list --foreign --holder --man-page --completions";
-/// The options added in `0d0bab6e`.
-const OPTIONS_OF_0D0BAB6E: &str = "--key --prefix";
+/// The options added in 0.3.0.
+const OPTIONS_OF_0_3_0: &str = "--key --prefix";
 
 /// Command lines and their exit statuses. The test substitutes the uppercase placeholders.
 const LINES: [(&str, i32); 66] = [
@@ -148,7 +148,7 @@ fn command_lines_of_earlier_releases_keep_their_exit_status() {
 #[test]
 fn each_option_of_earlier_releases_is_covered() {
     let used: Vec<&str> = LINES.iter().flat_map(|(line, _)| line.split(' ')).collect();
-    let unused: Vec<_> = [OPTIONS, OPTIONS_OF_3E84AC7, OPTIONS_OF_0D0BAB6E]
+    let unused: Vec<_> = [OPTIONS, OPTIONS_OF_0_2_0, OPTIONS_OF_0_3_0]
         .iter()
         .flat_map(|options| options.split_whitespace())
         .filter(|one| !used.contains(one))

@@ -1,6 +1,6 @@
 //! Checks that code written for earlier releases of redlease still compiles. Nothing here is run.
 //!
-//! `api.rs` was generated from `bbe15f64` (0.3.2), which includes the API of all earlier releases.
+//! `api.rs` covers the API of 0.3.3, which includes the API of all earlier releases.
 //! `CONTRIBUTING.md` explains how to regenerate it for a new release.
 
 #![allow(
@@ -16,5 +16,5 @@
 mod api;
 
 /// New variants of `LostReason` must be added at the end, so that casting an existing variant gives
-/// the same number as in release `1c432a1`.
+/// the same number as in release 0.1.0-amended.
 const _: () = assert!(redlease::LostReason::Stolen as isize == 5);
