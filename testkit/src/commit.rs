@@ -4,6 +4,21 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
+const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+/// Returns the commit of the release with this version. Any other name is assumed to be a Git
+/// revision, and is returned unchanged.
+///
+/// # Errors
+///
+/// Fails if the list of releases cannot be read.
+pub fn revision_of(name: &str) -> io::Result<String> {
+    let list = std::fs::read_to_string(Path::new(REPOSITORY).join(".ci/releases"))?;
+    let mut releases = list.lines().filter_map(|line| line.split_once(' '));
+    let release = releases.find(|(version, _)| *version == name);
+    Ok(release.map_or(name, |(_, commit)| commit).to_owned())
+}
+
 /// Replaces `folder` with the files of a commit, except that the `current_members` of the workspace
 /// are links to today's versions. The files keep their timestamps, so cargo only builds them once.
 ///
@@ -16,11 +31,10 @@ pub fn export_commit(commit: &str, folder: &Path, current_members: &[&str]) -> i
         std::fs::remove_dir_all(folder)?;
     }
     std::fs::create_dir_all(folder)?;
-    let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let archive = folder.join("archive.tar");
     let mut git = Command::new("git");
     git.args(["archive", "--format=tar", "--output"]);
-    run(git.arg(&archive).arg(commit).current_dir(repository))?;
+    run(git.arg(&archive).arg(commit).current_dir(REPOSITORY))?;
     run(Command::new("tar")
         .arg("-xf")
         .arg(&archive)
@@ -28,7 +42,7 @@ pub fn export_commit(commit: &str, folder: &Path, current_members: &[&str]) -> i
     for member in current_members {
         let member_then = folder.join(member);
         std::fs::remove_dir_all(&member_then)?;
-        let member_now = Path::new(repository).join(member).canonicalize()?;
+        let member_now = Path::new(REPOSITORY).join(member).canonicalize()?;
         std::os::unix::fs::symlink(member_now, member_then)?;
     }
     std::fs::remove_file(archive)

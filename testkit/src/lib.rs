@@ -36,7 +36,7 @@ mod wait;
 
 pub use capabilities::{report_retry, report_skip};
 pub use cluster::{Cluster, ClusterOptions, Move};
-pub use commit::{export_commit, run};
+pub use commit::{export_commit, revision_of, run};
 pub use haproxy::HaProxy;
 pub use launch::Launch;
 pub use network::Network;

@@ -9,17 +9,17 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use rustix::fs::{FlockOperation, flock};
-use testkit::export_commit;
+use testkit::{export_commit, revision_of};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 /// Returns the path of this program built against another version of the crate. `version` is either
-/// the path of an existing executable or a commit to build.
+/// the path of an existing executable, or a release or commit to build.
 pub fn program_of(version: &str) -> Result<PathBuf> {
     let program = Path::new(version);
     match program.is_file() {
         true => Ok(program.to_owned()),
-        false => Copy::of_commit(version)?.build(version),
+        false => Copy::of_commit(&revision_of(version)?)?.build(version),
     }
 }
 

@@ -97,7 +97,7 @@ struct Arguments {
     protection: Protection,
     /// Run half of the workers on another version of redlease, to test compatibility
     ///
-    /// VERSION is a Git commit to build, or the path of a torture executable that is already built.
+    /// VERSION is a release such as 0.3.3, a Git commit, or the path of a torture executable.
     #[arg(long, value_name = "VERSION")]
     beside: Option<String>,
     /// List the faults that can be injected into the selected --engine

@@ -23,7 +23,7 @@ const MAX_KILOBYTE_GROWTH: u64 = 64 * 1024;
 const MIN_HOLDS: usize = 100;
 const MIN_HOLDS_AFTER: usize = 20;
 
-/// Errors that release `6bdd33f` treats as refusals, and later versions treat as a cluster outage.
+/// Errors that release 0.1.0 treats as refusals, and later versions treat as a cluster outage.
 const REFUSED_BY_OLD_RELEASE: [&str; 3] = ["cluster is down", "slot not served", "non local key"];
 
 /// The suffix of the message for an inconclusive run.

@@ -62,8 +62,8 @@ struct Arguments {
     #[arg(long, default_value_t = threads())]
     threads: usize,
 
-    /// Compares with another build of redlease instead of other libraries: a commit, such as the
-    /// last release, or a build of this program
+    /// Compares with another build of redlease instead of other libraries: a release such as
+    /// 0.3.3, a commit, or a build of this program
     #[arg(long, value_name = "BUILD", conflicts_with = "write")]
     beside: Option<String>,
 

@@ -5,22 +5,22 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use testkit::{export_commit, run};
+use testkit::{export_commit, revision_of, run};
 
-/// Returns the executable for `build`, which is either a path or a commit to build.
+/// Returns the executable for `build`, which is either a path or a release or commit to build.
 pub fn program(build: &str) -> Result<PathBuf> {
     let named = Path::new(build);
     if named.is_file() {
         return Ok(named.canonicalize()?);
     }
     let repository = env!("CARGO_MANIFEST_DIR");
-    let revision = format!("{build}^{{commit}}");
+    let revision = format!("{}^{{commit}}", revision_of(build)?);
     let mut resolve = Command::new("git");
     resolve.args(["-C", repository, "rev-parse", "--verify", "--quiet"]);
     let commit = resolve.arg(revision).output()?;
     ensure!(
         commit.status.success(),
-        "{build} is neither a program nor a commit"
+        "{build} is not a program, a release or a commit"
     );
     build_commit(String::from_utf8(commit.stdout)?.trim())
 }
