@@ -237,7 +237,8 @@ impl LockGuard {
     /// The token is cancelled at the lease's deadline, even if every thread of your runtime is
     /// blocked. It is also cancelled [as soon as Redis reports](Self#how-soon-a-loss-is-noticed)
     /// that the key was deleted or overwritten. Tasks that are waiting on the token are notified
-    /// even if the guard is dropped right after the loss.
+    /// even if the guard is dropped right after the loss. A logger that blocks on [a dependency's
+    /// message](crate::Locker#events-and-metrics) can delay the token.
     ///
     /// Each call returns an independent token, so cancelling it yourself has no effect on the lock
     /// or on tokens from other calls. As usual, clones of a token share its state.

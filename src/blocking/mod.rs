@@ -43,6 +43,12 @@
 //! through a custom [`Waker`](std::task::Waker). On that thread, they fail with
 //! [`Error::Invalid`](crate::Error::Invalid). If the failed call was meant to release a guard, the
 //! lock is released in the background instead.
+//!
+//! # Calling from Python
+//!
+//! In a PyO3 module, release the GIL around every blocking call, including `connect`. Dependencies
+//! such as rustls [can log on the watchdog thread](crate::Locker#events-and-metrics). `pyo3-log`
+//! takes the GIL to do so, which deadlocks if the caller holds it while waiting for that thread.
 
 mod builder;
 mod campaign;

@@ -67,6 +67,22 @@ use crate::watchdog::{CoreHandle, OwnedLock};
 /// buffered while the subscriber is blocked, and any further events are discarded. Similarly, if a
 /// metrics recorder blocks for a long time, some of the watchdog's counts are lost.
 ///
+/// That buffer only covers redlease's own events. If another crate in your program enables one of
+/// these features, the dependency calls your logger directly on the watchdog's thread:
+///
+/// | dependency | feature | what it logs |
+/// |---|---|---|
+/// | `rustls` | `logging` | TLS handshakes at `DEBUG` and `TRACE`, and protocol errors at `WARN` or above |
+/// | `mio` | `log` | each socket that is opened or closed, at `TRACE` |
+/// | `tokio-util` | `tracing` | each read and write, at `TRACE` |
+/// | `tokio` | `tracing`, with `--cfg tokio_unstable` | tasks, timers and synchronization, at `TRACE` |
+/// | `memchr` | `logging` | its choice of CPU instructions, at `DEBUG` |
+///
+/// **While your logger blocks on such a message, no lease is renewed and `lost` tokens are not
+/// cancelled on time.** [`is_lost`](LockGuard::is_lost) remains correct. Keep these crates at
+/// `INFO`, for example with the filter `info,redlease=debug`, or use a logger that never blocks. In
+/// a Python extension, also [release the GIL](crate::blocking#calling-from-python).
+///
 /// # Forks and snapshots
 ///
 /// A locker only works in the process that created it, because `fork` does not copy the watchdog
