@@ -88,7 +88,9 @@
 //!   the waiter back in the queue, where it is skipped once its waiter TTL has elapsed. If it is
 //!   granted the lock before then, step 5 passes the lock on immediately. If the process no longer
 //!   remembers the value, or has a guard for it that lost its lease and has not been dropped, the
-//!   key can stay locked for one waiter TTL instead.
+//!   key can stay locked for one waiter TTL instead. If the delayed heartbeat itself finds the key
+//!   free, it takes the lock without a grant message, and the key can stay locked for the lock's
+//!   full TTL.
 //!
 //! The model in `models/src/queue_model/` checks these invariants exhaustively.
 

@@ -469,6 +469,10 @@ impl Lock {
     /// renewal, and may keep working until then. Use the fencing token to distinguish their writes
     /// from the next holder's.
     ///
+    /// An acquire that overlaps this call can return a guard whose key has just been deleted, even
+    /// on a quorum. Until that guard [notices the loss](LockGuard#how-soon-a-loss-is-noticed),
+    /// there can be two holders.
+    ///
     /// On a quorum, call [`holder`](Self::holder) afterwards to confirm that the lock was released.
     /// If another process tries to acquire the lock before this call has reached every server, the
     /// holder may restore its key. If the call only reaches a minority of the servers, the holder

@@ -44,6 +44,10 @@ use crate::watchdog::{CoreHandle, OwnedLock};
 /// renews leases, tracks their deadlines and releases the locks of dropped guards. It has its own
 /// connection to Redis, and the locker opens one more for each tokio runtime that acquires locks.
 ///
+/// Other threads are started on demand. `redlease-events` and `redlease-meters` deliver the
+/// watchdog's events and metrics. Short-lived `redlease-task` threads resolve host names, load root
+/// certificates and call your credential and certificate providers.
+///
 /// # Dropping
 ///
 /// Lockers, [`Lock`]s and guards are all handles to the same shared state. Dropping the last handle
