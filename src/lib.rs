@@ -20,20 +20,23 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The types at the root of the crate are the async version of the same API:
+//! The types at the root of the crate are the async version of the same API. This example stops a
+//! long job if its lock is lost, using the cancellation token from [`LockGuard::lost`]:
 //!
 //! ```no_run
 //! use redlease::Locker;
 //!
-//! # async fn settle(id: u32, token: u64) {}
-//! # async fn send_receipt(id: u32) {}
+//! # async fn long_job(fencing_token: u64) {}
 //! # async fn example() -> Result<(), redlease::Error> {
 //! let locker = Locker::connect("redis://127.0.0.1/").await?;
 //!
 //! let guard = locker.mutex("lock:invoice:42").lock().await?;
-//! settle(42, guard.fencing_token()).await;
-//! guard.ensure_held()?; // like `is_lost`, but returns an error
-//! send_receipt(42).await;
+//! let lost = guard.lost();
+//! tokio::select! {
+//!     biased; // check for a loss before resuming the job
+//!     () = lost.cancelled() => println!("the lock was lost: the job has stopped"),
+//!     () = long_job(guard.fencing_token()) => println!("the job is done"),
+//! }
 //! guard.unlock().await?; // like dropping the guard, but fails if the lease was lost
 //! # Ok(()) }
 //! ```
