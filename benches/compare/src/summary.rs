@@ -70,7 +70,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
     Ok(format!(
         "# Benchmarks\n\n\
          These tables show how many times per second a lock can be acquired and released, with no work \
-         in between.\n\n\
+         in between. Each ratio is redlease's rate divided by the other library's.\n\n\
          ## Over a link\n\n\
          The round trip takes {} ms, which is typical within a data centre. The last two rows wait for \
          each release. The others just drop the guard.\n\n{}\n\
@@ -121,7 +121,7 @@ fn cost_of_fencing(rows: &[Row]) -> Option<String> {
 
 fn table(lines: &[Line], rows: &[Row]) -> Result<String> {
     let mut table =
-        "| load | redlease | compared with | ratio (range) | redlease is | async-redis-lock |\n\
+        "| load | redlease | compared with | ratio (range) | redlease is | async-redis-lock (ratio) |\n\
                      |---|---:|---|---|---|---:|\n"
             .to_owned();
     for &(name, scenario, label) in lines {
@@ -138,9 +138,10 @@ fn table(lines: &[Line], rows: &[Row]) -> Result<String> {
 
 fn cells(row: &Row) -> Option<String> {
     let (other, ratio) = row.ratio?;
+    let ours = row.median(Contender::Redlease)?;
     Some(format!(
         "{} | {}: {} | {} × ({} … {}) | {} | {}",
-        text(row.median(Contender::Redlease)?),
+        text(ours),
         other.name(),
         text(row.median(other)?),
         text(ratio.median),
@@ -148,7 +149,7 @@ fn cells(row: &Row) -> Option<String> {
         text(ratio.max),
         verdict(ratio),
         row.median(Contender::AsyncRedisLock)
-            .map(text)
+            .map(|theirs| format!("{} ({} ×)", text(theirs), text(ours / theirs)))
             .unwrap_or_default(),
     ))
 }
