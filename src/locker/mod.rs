@@ -270,8 +270,7 @@ impl Locker {
     ///   same URLs.
     /// * `try_lock` does not queue, and neither does the first attempt to lock a key that was
     ///   recently free. Simultaneous attempts can therefore split the vote, which [makes the calls
-    ///   slower](Lock::try_lock). All of them can still fail if one caller
-    ///   crashes, is cancelled, or runs a version before 0.3.2.
+    ///   slower](Lock::try_lock). All of them can still fail if one caller crashes or is cancelled.
     /// * A host that polls with a wrong clock can keep a holder from restoring its key on a server
     ///   that has lost it. The holder then loses the lock if it has no majority without that
     ///   server. This requires that the poller's clock shows a time before the holder's call, so
