@@ -3,7 +3,7 @@
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use redlease::{Lock, LockGuard, Locker};
 use testkit::{DEADLINE, Server, eventually, unique_key, until_all_released};
@@ -85,6 +85,24 @@ pub fn queued(server: &Server, key: &str) -> u64 {
 pub async fn until_queued(server: &Server, key: &str, count: u64) {
     let what = format!("the queue for {key} in Redis has {count} waiters");
     eventually(&what, || queued(server, key) == count).await;
+}
+
+/// Waits until every lease ends more than `span` after this call. If `span` is at least the TTL,
+/// only a renewal that was sent after the call can achieve that.
+pub async fn until_renewed<'a>(guards: impl IntoIterator<Item = &'a LockGuard>, span: Duration) {
+    let began = Instant::now();
+    for guard in guards {
+        eventually("the lease is renewed", || {
+            assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
+            began.elapsed() + guard.remaining() > span
+        })
+        .await;
+    }
+}
+
+/// Waits until the guard's `lost()` token fires.
+pub async fn until_lost(guard: &LockGuard) {
+    within(DEADLINE, "the lost token fires", guard.lost().cancelled()).await;
 }
 
 /// Returns the number of scripts that the server has run.

@@ -6,6 +6,8 @@ use redlease::{Error, LockGuard, Locker};
 use testkit::{Cluster, DEADLINE, Server, eventually, key_in, slot_of, unique_key};
 use tokio::time::timeout;
 
+use crate::common::waiters::until_renewed;
+
 pub(crate) async fn locker(cluster: &Cluster) -> Locker {
     let locker = Locker::cluster(cluster.urls()).await;
     locker.expect("connecting should succeed")
@@ -210,17 +212,6 @@ fn assert_held(guards: &[LockGuard]) {
     }
 }
 
-/// Waits until every lease extends beyond `moment`.
-async fn renewed_beyond(guards: &[LockGuard], moment: Instant) {
-    for guard in guards {
-        eventually("the lease is renewed", || {
-            assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
-            Instant::now() + guard.remaining() > moment
-        })
-        .await;
-    }
-}
-
 /// Most companion keys of a shared lock do not exist, so a node rejects requests that declare all
 /// of them until the migration has finished.
 #[tokio::test]
@@ -247,7 +238,7 @@ async fn p13_no_shared_lock_is_lost_while_its_slot_moves() {
     downgraded.downgrade().await.unwrap();
     guards.push(downgraded);
     let moving = cluster.move_slot(slot, 2);
-    let longer_than_a_lease = || renewed_beyond(&guards, Instant::now() + 2 * ttl);
+    let longer_than_a_lease = || until_renewed(&guards, 2 * ttl);
     moving.import();
     moving.migrate();
     longer_than_a_lease().await;
@@ -281,7 +272,7 @@ async fn p13_no_guard_is_lost_while_its_slot_moves() {
     let slot = slot_of(&cluster.key_at(0));
     let guards = guards(&locker, slot, 100, ttl).await;
     let (moving, began) = (cluster.move_slot(slot, 2), Instant::now());
-    let pause = || async { renewed_beyond(&guards, Instant::now() + ttl - ttl / 10).await };
+    let pause = || until_renewed(&guards, ttl);
     moving.import();
     moving.migrate();
     let keys: Vec<String> =

@@ -12,7 +12,7 @@ use testkit::{Cluster, ClusterOptions, DEADLINE, eventually, key_in, slot_of};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::cluster::{in_time, locker};
-use crate::common::waiters::poll_pending;
+use crate::common::waiters::{poll_pending, until_renewed};
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -56,16 +56,6 @@ async fn guards_at(
 fn assert_held(guards: &[LockGuard]) {
     for guard in guards {
         assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
-    }
-}
-
-async fn renewed_beyond(guards: &[LockGuard], moment: Instant) {
-    for guard in guards {
-        eventually("the lease is renewed", || {
-            assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
-            Instant::now() + guard.remaining() > moment
-        })
-        .await;
     }
 }
 
@@ -115,7 +105,7 @@ async fn p13_no_guard_is_lost_by_a_reshard() {
     let guards = guards_at(&cluster, &locker, 0, 100, ttl).await;
     let cycles = Cycles::start(&locker, key_in(cluster.slots_of(0)[5]));
     cluster.reshard(0, 1, 150).await;
-    renewed_beyond(&guards, Instant::now() + ttl * 3 / 4).await;
+    until_renewed(&guards, ttl).await;
     let (longest, done, failed) = cycles.stop().await;
     println!("{done} cycles meanwhile, the longest {longest:?}, {failed} failed");
     assert_eq!(failed, 0);
@@ -190,7 +180,7 @@ async fn no_guard_is_lost_by_an_atomic_slot_migration() {
         cluster.slots_of(1).contains(&last)
     })
     .await;
-    renewed_beyond(&guards, Instant::now() + ttl * 3 / 4).await;
+    until_renewed(&guards, ttl).await;
     let (longest, done, failed) = cycles.stop().await;
     println!("{done} cycles meanwhile, the longest {longest:?}, {failed} failed");
     assert_eq!(failed, 0);
@@ -209,7 +199,7 @@ async fn no_guard_is_lost_by_a_manual_failover() {
     cluster.replicated(0).await;
     let cycles = Cycles::start(&locker, cluster.key_at(0));
     cluster.failover(replica).await;
-    renewed_beyond(&guards, Instant::now() + ttl * 3 / 4).await;
+    until_renewed(&guards, ttl).await;
     let (longest, done, failed) = cycles.stop().await;
     println!("{done} cycles meanwhile, the longest {longest:?}, {failed} failed");
     for guard in guards {
@@ -246,7 +236,7 @@ async fn a_master_crash_loses_no_guard_whose_ttl_outlasts_the_election() {
             switch.at - killed,
             switch.at.elapsed()
         );
-        renewed_beyond(&guards, Instant::now() + ttl * 3 / 4).await;
+        until_renewed(&guards, ttl).await;
         let (longest, done, failed) = other.stop().await;
         println!("{done} cycles elsewhere, the longest {longest:?}, {failed} failed");
         for guard in guards {
@@ -284,7 +274,7 @@ async fn a_hung_shard_delays_no_other() {
         .await;
         assert_eq!(guard.lost_reason(), Some(LostReason::Expired));
     }
-    renewed_beyond(&elsewhere, Instant::now() + ttl * 3 / 4).await;
+    until_renewed(&elsewhere, ttl).await;
     for cycles in cycles {
         let (longest, done, failed) = cycles.stop().await;
         println!("{done} cycles at the others, the longest {longest:?}");
@@ -469,7 +459,7 @@ async fn p13_replies_out_of_sync_reach_no_caller() {
         .await;
         assert_eq!(guard.lost_reason(), Some(LostReason::Stolen));
     }
-    renewed_beyond(&others, Instant::now() + ttl * 3 / 4).await;
+    until_renewed(&others, ttl).await;
 }
 
 /// Renews all guards concurrently.

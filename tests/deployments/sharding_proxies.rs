@@ -1,7 +1,7 @@
 //! A proxy that shards keys across several servers, and runs each script on the server that owns
 //! its first key.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlease::{Error, LockGuard, Locker};
@@ -127,14 +127,7 @@ async fn p13_locks_due_at_the_same_time_are_each_renewed_on_their_own_shard() {
         async move { lock.lock().await.unwrap() }
     });
     guards.extend(join_all(readers).await);
-    let first_end = Instant::now() + SHORT;
-    for guard in &guards {
-        eventually("the lease is renewed", || {
-            assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
-            Instant::now() + guard.remaining() > first_end
-        })
-        .await;
-    }
+    until_renewed(&guards, SHORT).await;
 }
 
 #[tokio::test]

@@ -1,13 +1,14 @@
 //! A single-server locker connected to a server that enforces hash slots: the only master of a
 //! cluster, or a sharded service with a single endpoint.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlease::{Error, LockGuard, Locker};
 use testkit::*;
 
 use crate::common::rules::{additions, refusal_cause, rule, set_acl_rule};
+use crate::common::waiters::until_renewed;
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -17,18 +18,6 @@ fn one_master() -> Cluster {
         replicas: 0,
         ..ClusterOptions::default()
     })
-}
-
-/// Waits until leases that are due at the same time have all been renewed.
-async fn until_renewed(guards: &[LockGuard]) {
-    let moment = Instant::now() + TTL + TTL / 4;
-    for guard in guards {
-        eventually("the lease is renewed", || {
-            assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
-            Instant::now() + guard.remaining() > moment
-        })
-        .await;
-    }
 }
 
 /// Acquires the locks concurrently, so that they are due for renewal together.
@@ -65,7 +54,7 @@ async fn p13_a_single_server_locker_renews_locks_in_many_slots() {
     let locker = Locker::connect(cluster.nodes[0].url()).await.unwrap();
     let keys: Vec<_> = (0..100).map(|_| unique_key()).collect();
     let guards = locks(&locker, &keys).await;
-    until_renewed(&guards).await;
+    until_renewed(&guards, TTL + TTL / 4).await;
     // One error is needed to detect that slots are enforced. Servers count errors since version
     // 6.2.
     let refused = cluster.nodes[0].info(&["INFO", "errorstats"], "errorstat_CROSSSLOT");
@@ -104,7 +93,7 @@ async fn p13_a_user_restricted_to_certain_keys_keeps_locks_in_several_slots() {
     let url = server.url().replace("127.0.0.1", "ann:pw@127.0.0.1");
     let connect = || Locker::connect(&url);
     let guards = locks(&connect().await.unwrap(), &keys).await;
-    until_renewed(&guards).await;
+    until_renewed(&guards, TTL + TTL / 4).await;
     drop(guards);
     until_released([server], &keys).await;
     assert_multi_key_lock_works(server, &connect().await.unwrap(), &keys).await;
@@ -144,7 +133,7 @@ async fn a_key_that_the_standard_hashing_policy_would_split_is_refused() {
     let keys: Vec<_> = (0..10).map(|_| unique_key()).collect();
     assert_multi_key_lock_works(&server, &locker, &keys).await;
     let guards = locks(&locker, &keys).await;
-    until_renewed(&guards).await;
+    until_renewed(&guards, TTL + TTL / 4).await;
     for key in ["a{b}c", "{a}b", "a}b"] {
         for outcome in [
             locker.mutex(key).lock().await.map(Some),

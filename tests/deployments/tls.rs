@@ -17,6 +17,7 @@ use testkit::{DEADLINE, Identity, Server, Tls, eventually, unique_key, until_rel
 use tokio::time::timeout;
 
 use crate::common::child::child_process;
+use crate::common::waiters::until_renewed;
 
 /// The time within which a misconfiguration must be reported.
 pub(crate) const SOON: Duration = Duration::from_secs(2);
@@ -366,11 +367,7 @@ async fn p13_a_guard_outlives_a_restart_of_its_server() {
     let guard = lock.lock().await.unwrap();
     server.command::<()>(&["SAVE"]);
     server.restart();
-    let end = Instant::now() + guard.remaining();
-    eventually("the lease is renewed", || {
-        Instant::now() + guard.remaining() > end
-    })
-    .await;
+    until_renewed([&guard], DEADLINE).await;
     guard.unlock().await.unwrap();
 }
 
@@ -407,11 +404,7 @@ async fn p13_a_temporarily_invalid_server_certificate_does_not_lose_the_lock() {
         .ensure_held()
         .expect("the lease should survive the expired certificate");
     present(&authority.server());
-    let end = Instant::now() + guard.remaining();
-    eventually("the lease is renewed", || {
-        Instant::now() + guard.remaining() > end
-    })
-    .await;
+    until_renewed([&guard], DEADLINE).await;
     let key = guard.key().to_owned();
     drop(guard);
     until_released([&server], [&key]).await;

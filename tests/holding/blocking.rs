@@ -75,6 +75,11 @@ fn a_guard_outlives_its_ttl_and_reports_its_loss() {
     eventually_blocking("a renewal extends the lease", || {
         Instant::now() + guard.remaining() > first_end + ttl / 20
     });
+    let stored_ttl = Duration::from_millis(server.command(&["PTTL", &key]));
+    assert!(
+        Instant::now() + stored_ttl > first_end + ttl / 20,
+        "the renewal should extend the key in Redis"
+    );
     guard.ensure_held().unwrap();
     guard.renew().unwrap();
     assert!(guard.remaining() > Duration::ZERO && guard.remaining() < ttl);

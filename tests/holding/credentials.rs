@@ -133,21 +133,11 @@ async fn p13_guards_and_waiters_survive_token_rotation() {
             set_token(&server, token);
             service.set_behaviour(Behaviour::Issue(token.to_owned()));
             kill_connections(&server);
-            let killed = Instant::now();
             eventually("both runtimes fetch credentials again", || {
                 service.calls() >= before + 2
             })
             .await;
-            // Only a request that was sent after the kill can move the deadline this far.
-            eventually("the lease is renewed with the new token", || {
-                killed.elapsed() + guard.remaining() > ttl
-            })
-            .await;
-            assert!(
-                !guard.is_lost(),
-                "{token}{query}: {:?}",
-                guard.lost_reason()
-            );
+            until_renewed([&guard], ttl).await;
             assert!(!guard.lost().is_cancelled(), "{token}{query}");
         }
         other.unlock().await.unwrap();

@@ -11,6 +11,8 @@ use redlease::{Lock, LockGuard, Locker, blocking};
 use testkit::{Cluster, ClusterOptions, DEADLINE, Proxy, Server, Servers, eventually};
 use tokio::task::{unconstrained, yield_now};
 
+use crate::common::waiters::done;
+
 /// Long enough that no key expires during a test.
 const TTL: Duration = Duration::from_secs(600);
 /// The TTL of the locks that must survive the load, and also the duration of the load.
@@ -202,7 +204,9 @@ async fn many_releases_share_a_request() {
 #[tokio::test]
 async fn p6_locks_dropped_together_are_each_released_according_to_their_state() {
     let server = Server::start();
-    let locker = patient_builder().connect(server.url()).await.unwrap();
+    // Without notifications, the guards do not know which keys were taken away.
+    let url = format!("{}?protocol=resp2", server.url());
+    let locker = patient_builder().connect(url).await.unwrap();
     let other = patient_builder().connect(server.url()).await.unwrap();
     let locks = [
         locker.mutex("stolen"),
@@ -226,7 +230,7 @@ async fn p6_locks_dropped_together_are_each_released_according_to_their_state() 
     server.command::<()>(&["DEL", "retyped"]);
     server.command::<()>(&["RPUSH", "retyped", "data"]);
     drop(guards);
-    let _next = waiter.await.unwrap().unwrap();
+    let _next = done(waiter).await.unwrap();
     eventually("the dropped guards' keys are deleted", || {
         taken(&server) == 0
     })

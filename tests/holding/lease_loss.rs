@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
-use redlease::{Error, LostReason};
+use redlease::{Error, LockGuard, Locker, LostReason};
 use testkit::{DEADLINE, Server, eventually, eventually_blocking, unique_key, until_released};
 use tokio::time::timeout;
 
-use crate::common::waiters::connect;
+use crate::common::waiters::{connect, each_kind, within};
 
 const TTL: Duration = Duration::from_millis(900);
 /// An upper bound on the error between two clock readings.
@@ -130,7 +130,7 @@ async fn a_lease_survives_a_freeze_that_ends_before_its_deadline() {
 }
 
 /// Blocks both workers of a runtime while `check` runs.
-fn with_blocked_workers(server: &Server, ttl: Duration, check: impl FnOnce(&redlease::LockGuard)) {
+fn with_blocked_workers(server: &Server, ttl: Duration, check: impl FnOnce(&LockGuard)) {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -153,8 +153,9 @@ fn with_blocked_workers(server: &Server, ttl: Duration, check: impl FnOnce(&redl
         });
     }
     blocked.wait();
+    // Dropping the runtime waits for its workers, so also unblock them if the check panics.
+    scopeguard::defer! { done.store(true, Ordering::SeqCst) }
     check(&guard);
-    done.store(true, Ordering::SeqCst);
 }
 
 #[test]
@@ -228,6 +229,52 @@ async fn reason_after(harm: impl FnOnce(&Server, &str)) -> (Server, String, Lost
     (server, key, reason)
 }
 
+/// The ways in which a holder changes its key.
+#[derive(Clone, Copy, Debug)]
+enum Request {
+    Renew,
+    Unlock,
+    Drop,
+}
+
+impl Request {
+    const ALL: [Self; 3] = [Self::Renew, Self::Unlock, Self::Drop];
+
+    /// Sends the request for a guard that no longer has its key, and waits until Redis has run it.
+    async fn send(self, guard: LockGuard, locker: Locker) {
+        match self {
+            Self::Renew => assert!(matches!(guard.renew().await, Err(Error::Lost(_)))),
+            Self::Unlock => assert!(matches!(guard.unlock().await, Err(Error::Lost(_)))),
+            Self::Drop => drop(guard),
+        }
+        locker.close(DEADLINE).await.unwrap();
+    }
+}
+
+/// Returns a locker that Redis does not notify. A guard that knows of its loss sends no request, so
+/// it would not test the scripts.
+async fn unaware_locker(server: &Server) -> Locker {
+    let builder = Locker::builder().ttl(Duration::from_secs(600));
+    builder
+        .connect(format!("{}?protocol=resp2", server.url()))
+        .await
+        .unwrap()
+}
+
+/// Replaces the key `k` of a mutex using `command`, and asserts that no request changes the new key.
+async fn assert_replaced_key_is_left_alone(server: &Server, command: &[&str]) {
+    for request in Request::ALL {
+        let locker = unaware_locker(server).await;
+        let guard = locker.mutex("k").lock().await.unwrap();
+        server.command::<()>(&["DEL", "k"]);
+        server.command::<()>(command);
+        request.send(guard, locker).await;
+        let ttl: i64 = server.command(&["PTTL", "k"]);
+        assert_eq!(ttl, -1, "{request:?} must not delete the key or set a TTL");
+        server.command::<()>(&["DEL", "k"]);
+    }
+}
+
 #[tokio::test]
 async fn a_leaked_guard_is_renewed_and_max_hold_ends_it() {
     let server = Server::start();
@@ -277,6 +324,7 @@ async fn p6_a_stolen_key_is_neither_renewed_nor_deleted() {
     assert_eq!(server.get(&key).as_deref(), Some("thief"));
     // Our TTL was longer, so this would detect a renewal of the thief's key.
     assert!(pttl(&server, &key) <= Duration::from_secs(50));
+    assert_replaced_key_is_left_alone(&server, &["SET", "k", "thief"]).await;
 }
 
 #[tokio::test]
@@ -290,6 +338,7 @@ async fn p6_a_key_replaced_by_another_type_is_a_loss_and_is_left_unchanged() {
     let fits = matches!(reason, LostReason::Stolen | LostReason::Removed);
     assert!(fits, "{reason:?}");
     assert_eq!(server.command::<String>(&["TYPE", &key]), "hash");
+    assert_replaced_key_is_left_alone(&server, &["HSET", "k", "redisson", "1"]).await;
 }
 
 #[tokio::test]
@@ -313,6 +362,22 @@ async fn p6_a_stale_holder_cannot_touch_the_key_of_the_next_holder() {
     assert_eq!(server.get(&key).as_deref(), Some(second.value()));
     assert!(!second.is_lost());
     second.renew().await.unwrap();
+
+    // These holders do not know that they are stale.
+    for (kind, lock) in each_kind(&new).into_iter().enumerate() {
+        for request in Request::ALL {
+            let old = unaware_locker(&server).await;
+            let stale = each_kind(&old)[kind].lock().await.unwrap();
+            lock.force_release().await.unwrap();
+            let next = lock.clone().ttl(DEADLINE).lock().await.unwrap();
+            request.send(stale, old).await;
+            assert!(
+                pttl(&server, next.key()) <= DEADLINE,
+                "{request:?}: {lock:?}"
+            );
+            next.unlock().await.unwrap();
+        }
+    }
 }
 
 #[tokio::test]
@@ -432,13 +497,12 @@ async fn run_drops_the_job_when_the_lease_is_lost() {
     let lock = lock.renew_every(Duration::from_millis(50));
     let dropped = Arc::new(AtomicBool::new(false));
     let flag = Flag(Arc::clone(&dropped));
-    let outcome = lock
-        .run(async |guard| {
-            server.command::<()>(&["DEL", guard.key()]);
-            let _flag = flag;
-            std::future::pending::<()>().await;
-        })
-        .await;
+    let run = lock.run(async |guard| {
+        server.command::<()>(&["DEL", guard.key()]);
+        let _flag = flag;
+        std::future::pending::<()>().await;
+    });
+    let outcome = within(DEADLINE, "`run` returns", run).await;
     assert!(dropped.load(Ordering::SeqCst));
     match outcome {
         Err(Error::Lost(lost)) => assert!(matches!(lost.reason(), LostReason::Removed)),

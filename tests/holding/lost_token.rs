@@ -1,7 +1,7 @@
 //! Tests for the cancellation token of a guard that ends as soon as it is lost, or that is released
 //! in time.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use redlease::{Error, Lock, LockGuard, Locker, LostReason};
 use testkit::*;
@@ -58,7 +58,9 @@ fn expiring_locks(locker: &Locker) -> [(&'static str, Lock); 2] {
 
 /// Spins until the guard is lost. Call this on a dedicated thread.
 fn spin_until_lost(guard: &LockGuard) {
+    let began = Instant::now();
     while !guard.is_lost() {
+        assert!(began.elapsed() < DEADLINE, "the guard should be lost");
         std::hint::spin_loop();
     }
 }

@@ -9,6 +9,7 @@ use redlease::{Error, InMemory, Locker};
 use testkit::{Proxy, Server, eventually, unique_key};
 
 use crate::common::logs;
+use crate::common::waiters::until_lost;
 
 const KIB: usize = 1024;
 const HUGE: usize = 100 * KIB;
@@ -141,7 +142,7 @@ async fn the_summary_of_lost_leases_abbreviates_names() {
         let lock = locker.mutex(format!("{name}{number}"));
         let guard = lock.lock().await.unwrap();
         lock.force_release().await.unwrap();
-        guard.lost().cancelled().await;
+        until_lost(&guard).await;
     }
     tokio::time::sleep(Duration::from_secs(60)).await;
     expect_line(&["more_leases_lost", &id]).await;

@@ -166,6 +166,18 @@ fn p6_a_batched_release_behaves_like_a_single_one() {
     keys.extend(by_kind(&["a", "k", "b"], COMPANIONS));
     let arguments = ["1", "9000", "", "v", FLOOR, "v", "v", "v"];
     compare(alone, ("batch", keys, &arguments), &["a", "b"], 2);
+
+    // The comparison above also passes if both scripts delete another holder's key.
+    let server = Server::start();
+    prepare(&server, &[&["SET", "a", "v"], &["SET", "k", "w"]]);
+    let keys = by_kind(&["a", "k"], COMPANIONS);
+    call(
+        &mut server.client(),
+        "batch",
+        &keys,
+        &["0", "0", "", "v", "v"],
+    );
+    assert_eq!((server.get("a"), server.get("k")), (None, Some("w".into())));
 }
 
 #[test]

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use redlease::{Error, Lock, LockGuard, Locker};
 use testkit::*;
 
+use crate::common::waiters::until_lost;
+
 const DELAY: Duration = Duration::from_millis(20);
 const LIMIT: Duration = Duration::from_millis(100);
 
@@ -122,7 +124,7 @@ async fn the_work_for_each_key_does_not_grow_with_the_number_of_keys() {
         guard.renew().await.unwrap();
         let renewed_manually = used();
         advance(ttl).await;
-        guard.lost().cancelled().await;
+        until_lost(&guard).await;
         [
             renewed - began,
             renewed_manually - renewed,

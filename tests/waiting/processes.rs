@@ -57,10 +57,16 @@ fn child() {
     }
     report("held");
     let until = Instant::now() + Duration::from_millis(hold.parse().unwrap());
+    let mut previous_check = Instant::now();
     while Instant::now() < until {
+        let now = Instant::now();
         if guard.is_lost() {
             return report("lost");
         }
+        if now - previous_check > ttl {
+            report("is not lost after a pause of more than its TTL");
+        }
+        previous_check = now;
         std::thread::sleep(Duration::from_millis(1));
     }
     report("leaves");
@@ -202,16 +208,20 @@ async fn p3_a_holder_stopped_until_its_lease_expired_wakes_up_lost() {
     let locker = connect(&server).await;
     let key = unique_key();
     let first = locker.mutex(&key).ttl(TTL).lock().await.unwrap();
-    let stopped = Process::start(&server, "stopped", &key, Duration::from_secs(3), TTL);
+    let ttl = Duration::from_secs(3);
+    let stopped = Process::start(&server, "stopped", &key, ttl, TTL);
     until_queued(&server, &key, 1).await;
     first.unlock().await.unwrap();
     until_logged(&server, "stopped held").await;
     let next = wait_for(&locker.mutex(&key).ttl(TTL));
     until_queued(&server, &key, 1).await;
     freeze(&stopped.0);
+    // After a pause this long, the process expects its very first check to report the loss.
+    let whole_ttl = tokio::time::sleep(ttl);
     let guard = within(WAITER_TTL + SLACK, "the next waiter gets the lock", next)
         .await
         .unwrap();
+    whole_ttl.await;
     thaw(&stopped.0);
     until_logged(&server, "stopped lost").await;
     assert_eq!(log(&server), ["stopped held", "stopped lost"]);

@@ -143,7 +143,7 @@ async fn p4_a_theft_cancels_the_token_of_a_renewed_guard() {
             Theft::Steal | Theft::Hash => continue,
         };
         // This time, wait for the watchdog to renew the lease.
-        wait_for_heartbeat(&server).await;
+        until_renewed([&guard], TTL).await;
         expect_loss(&server, guard, theft).await;
     }
 }

@@ -1,9 +1,16 @@
 use std::error::Error as _;
 
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use tracing::subscriber::set_default;
 
 use super::*;
 use crate::table::{Group, Requester};
+
+async fn until_cancelled(token: &CancellationToken) {
+    let cancelled = timeout(2 * TTL, token.cancelled()).await;
+    cancelled.expect("the token should be cancelled by the lease's deadline");
+}
 
 #[tokio::test(start_paused = true)]
 async fn p4_the_token_fires_at_the_deadline_whatever_the_store_does() {
@@ -18,7 +25,7 @@ async fn p4_the_token_fires_at_the_deadline_whatever_the_store_does() {
         f.store.always(Some(fault));
         let began = Instant::now();
         let life = lease.remaining();
-        lease.token().cancelled().await;
+        until_cancelled(&lease.token()).await;
         let fired = began.elapsed();
         assert!(
             fired >= life && fired <= life + TICK,
@@ -42,7 +49,7 @@ async fn p5_a_lost_lease_is_not_renewed_again() {
     sleep(2 * FIRST_CHECK).await;
     f.store.next([InjectedFault::ReportNotOurs]);
     let began = Instant::now();
-    lease.token().cancelled().await;
+    until_cancelled(&lease.token()).await;
     assert!(
         began.elapsed() <= RENEW_EVERY + TICK,
         "the token should fire at the refused renewal, not at the deadline"
@@ -73,7 +80,7 @@ async fn p5_a_holders_renewal_fails_if_it_has_no_reply_by_the_deadline() {
     let lock = f.hold("k").await;
     f.store.always(Some(InjectedFault::Hang));
     let renewal = tokio::spawn(lock.renew());
-    lock.lease().token().cancelled().await;
+    until_cancelled(&lock.lease().token()).await;
     let error = renewal.await.unwrap().unwrap_err();
     assert!(matches!(error, Error::Lost(_)), "{error:?}");
     assert!(lock.lease().is_lost());
@@ -148,7 +155,7 @@ async fn a_watchdog_that_dies_loses_its_leases_and_closes_the_locker() {
     let late = f.user("other");
     let token = lock.lease().token();
     f.task.abort();
-    token.cancelled().await;
+    until_cancelled(&token).await;
     assert!(matches!(
         lock.lease().lost_reason(),
         Some(LostReason::Closed)
@@ -253,7 +260,7 @@ async fn p4_the_token_of_a_handed_over_lease_fires_at_its_own_max_hold() {
     drop(lock);
     let successor = successor.expect_handover();
     let began = Instant::now();
-    successor.lease().token().cancelled().await;
+    until_cancelled(&successor.lease().token()).await;
     assert!(
         began.elapsed() <= limit + TICK,
         "the token should fire at max_hold, but took {:?}",

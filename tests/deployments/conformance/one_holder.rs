@@ -9,6 +9,7 @@ use testkit::{DEADLINE, eventually, unique_key};
 use tokio::time::timeout;
 
 use crate::common::short_waits::retry_if_unavailable;
+use crate::common::waiters::within;
 use crate::conformance::stores::Backend;
 
 pub async fn a_guard_excludes_others_until_its_release(b: Backend) {
@@ -117,11 +118,18 @@ pub async fn a_guard_outlives_its_ttl(b: Backend) {
     let lock = b.lock(&b.one, &key).ttl(Duration::from_secs(5));
     let lock = lock.renew_every(Duration::from_millis(50));
     let guard = lock.lock().await.unwrap();
-    let first_end = Instant::now() + guard.remaining();
+    let renewed_end = Instant::now() + guard.remaining() + Duration::from_millis(300);
     eventually("the lease is renewed past its first deadline", || {
-        Instant::now() + guard.remaining() > first_end + Duration::from_millis(300)
+        Instant::now() + guard.remaining() > renewed_end
     })
     .await;
+    let is_stored = async {
+        let stored_ttl = async || lock.holder().await.unwrap().and_then(|holder| holder.ttl);
+        while Instant::now() + stored_ttl().await.expect("the key should not expire") < renewed_end
+        {
+        }
+    };
+    within(DEADLINE, "the store has extended the key", is_stored).await;
     guard.ensure_held().unwrap();
     guard.renew().await.unwrap();
     assert!(b.lock(&b.other, &key).try_lock().await.unwrap().is_none());

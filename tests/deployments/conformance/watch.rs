@@ -68,7 +68,7 @@ pub async fn a_watch_sees_a_lease_expire(b: Backend) {
         // On a slow machine, the watch may miss such a short lease.
         let seen = until_owner(&mut watch, guard.value().rsplit(':').next());
         if guard.run_until_lost(seen).await.is_ok() {
-            guard.lost().cancelled().await;
+            until_lost(&guard).await;
             delays.measure(until_owner(&mut watch, None)).await;
         }
     }

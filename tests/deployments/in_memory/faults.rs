@@ -11,6 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use super::*;
 
+use crate::common::waiters::until_lost;
+
 const SECOND: Duration = Duration::from_secs(1);
 /// The default TTL.
 const TTL: Duration = Duration::from_secs(10);
@@ -136,7 +138,7 @@ async fn p4_a_longer_outage_ends_a_lease_at_its_deadline() {
         let held = lock.lock().await.unwrap();
         store.set_available(false);
         let (life, began) = (held.remaining(), Instant::now());
-        held.lost().cancelled().await;
+        until_lost(&held).await;
         let took = began.elapsed();
         assert!(
             took >= life && took < life + SECOND / 100,
@@ -252,7 +254,7 @@ async fn a_removal_during_an_outage_is_noticed_when_it_ends() {
     assert!(!held.is_lost());
     store.set_available(true);
     let began = Instant::now();
-    held.lost().cancelled().await;
+    until_lost(&held).await;
     assert!(
         began.elapsed() < SECOND / 10,
         "the removal should be noticed promptly, but took {:?}",

@@ -7,7 +7,7 @@ use redlease::{InMemory, LostReason, blocking};
 use tokio::time::{Instant, advance, sleep};
 
 use super::*;
-use crate::common::waiters::poll_pending;
+use crate::common::waiters::{poll_pending, within};
 
 const TTL: Duration = Duration::from_secs(10);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -80,7 +80,7 @@ async fn max_hold_and_hold_at_least_follow_the_paused_clock() {
     let locker = Locker::in_memory();
     let limited = locker.mutex("limited").max_hold(HOUR);
     let (held, began) = (limited.lock().await.unwrap(), Instant::now());
-    held.lost().cancelled().await;
+    within(2 * HOUR, "the lost token fires", held.lost().cancelled()).await;
     assert_eq!(held.lost_reason(), Some(LostReason::MaxHold));
     assert!(began.elapsed() >= HOUR && began.elapsed() < HOUR + TTL);
 

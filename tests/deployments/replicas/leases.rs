@@ -148,6 +148,12 @@ async fn p14_unconfirmed_leases_expire_although_the_master_renews_them() {
     pair.replica.freeze();
     // A change by another client triggers a push, followed by a check that finds a long TTL.
     pair.master.command::<()>(&["PEXPIRE", "mutex", "600000"]);
+    let mut before = pair.master.command::<i64>(&["PTTL", "mutex:0"]);
+    eventually("the master renews a key", || {
+        let ttl = pair.master.command(&["PTTL", "mutex:0"]);
+        ttl > std::mem::replace(&mut before, ttl)
+    })
+    .await;
     for guard in guards {
         let guard = guard.unwrap();
         within(DEADLINE, "the lease ends", guard.lost().cancelled()).await;
