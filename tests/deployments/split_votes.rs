@@ -3,9 +3,9 @@
 use std::future::pending;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key, until_released};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
 const ROUNDS: usize = 10;
@@ -43,6 +43,14 @@ impl Host {
     }
 }
 
+/// Starts `count` servers, and reserves the links for as many hosts. A link uses about eight file
+/// descriptors, so running all of these tests concurrently would exceed the usual limit of 1,024.
+async fn start(count: usize) -> (SemaphorePermit<'static>, Servers) {
+    static LINKS: Semaphore = Semaphore::const_new(54);
+    let links = LINKS.acquire_many((count * count) as u32).await.unwrap();
+    (links, Servers::start(count))
+}
+
 /// Returns one host next to each server.
 async fn hosts(servers: &Servers) -> Vec<Host> {
     let mut hosts = Vec::new();
@@ -77,29 +85,29 @@ async fn assert_one_winner(hosts: &[Host]) {
 
 #[tokio::test]
 async fn p13_one_try_wins_on_three_servers() {
-    let servers = Servers::start(3);
+    let (_links, servers) = start(3).await;
     assert_one_winner(&hosts(&servers).await).await;
 }
 
 #[tokio::test]
 async fn p13_one_try_wins_on_five_servers() {
-    let servers = Servers::start(5);
+    let (_links, servers) = start(5).await;
     assert_one_winner(&hosts(&servers).await).await;
 }
 
 #[tokio::test]
 async fn p13_one_try_wins_while_a_server_is_down() {
-    let check = async |mut servers: Servers| {
+    for count in [3, 5] {
+        let (_links, mut servers) = start(count).await;
         let hosts = hosts(&servers).await;
         servers.0[0].kill();
         assert_one_winner(&hosts).await;
-    };
-    join_all([3, 5].map(Servers::start).map(check)).await;
+    }
 }
 
 #[tokio::test]
 async fn p13_one_try_wins_while_a_server_is_silent() {
-    let servers = Servers::start(3);
+    let (_links, servers) = start(3).await;
     let hosts = hosts(&servers).await;
     servers.0[0].freeze();
     assert_one_winner(&hosts).await;
@@ -107,7 +115,7 @@ async fn p13_one_try_wins_while_a_server_is_silent() {
 
 #[tokio::test]
 async fn p13_one_try_wins_while_a_server_has_a_stale_key() {
-    let servers = Servers::start(3);
+    let (_links, servers) = start(3).await;
     let hosts = hosts(&servers).await;
     let earlier = hosts[0].locker.mutex(unique_key()).lock().await.unwrap();
     for value in [earlier.value(), "the value of another library"] {
@@ -122,7 +130,7 @@ async fn p13_one_try_wins_while_a_server_has_a_stale_key() {
 
 #[tokio::test]
 async fn p13_one_caller_wins_with_a_wait_limit_of_zero() {
-    let servers = Servers::start(3);
+    let (_links, servers) = start(3).await;
     let hosts = hosts(&servers).await;
     let acquire = async |lock: Lock| match lock.wait_limit(Duration::ZERO).lock().await {
         Err(Error::Taken { .. }) => None,
@@ -137,7 +145,7 @@ async fn p13_one_caller_wins_with_a_wait_limit_of_zero() {
 /// The limits expire during the first attempt, while its votes are released, and in the queue.
 #[tokio::test]
 async fn p13_one_caller_wins_with_a_short_limit() {
-    let mut servers = Servers::start(3);
+    let (_links, mut servers) = start(3).await;
     let hosts = hosts(&servers).await;
     for is_one_down in [false, true] {
         if is_one_down {
@@ -166,7 +174,7 @@ async fn p13_one_caller_wins_with_a_short_limit() {
 
 #[tokio::test]
 async fn p10_the_losers_of_a_split_vote_leave_no_key() {
-    let servers = Servers::start(3);
+    let (_links, servers) = start(3).await;
     let hosts = hosts(&servers).await;
     let key = unique_key();
     for guard in race(&hosts, &key, try_lock).await {
@@ -177,7 +185,7 @@ async fn p10_the_losers_of_a_split_vote_leave_no_key() {
 
 #[tokio::test]
 async fn a_held_lock_is_refused_with_one_request_to_each_server() {
-    let servers = Servers::start(3);
+    let (_links, servers) = start(3).await;
     let hosts = hosts(&servers).await;
     let key = unique_key();
     let holder = hosts[0].locker.mutex(&key).ttl(DAY);
@@ -235,7 +243,7 @@ async fn assert_yields(host: &Host, servers: &Servers, key: &str, waiter: Waiter
 #[tokio::test]
 async fn p13_a_try_does_not_wait_for_a_later_waiter_while_a_server_is_down() {
     for waiter in Waiter::ALL {
-        let mut servers = Servers::start(3);
+        let (_links, mut servers) = start(3).await;
         let (waiting, trying) = (
             Host::patient(&servers, 0).await,
             Host::patient(&servers, 2).await,
@@ -264,7 +272,7 @@ async fn p13_a_try_does_not_wait_for_a_later_waiter_while_a_server_is_down() {
 #[tokio::test]
 async fn p13_a_poller_whose_clock_is_behind_does_not_block_a_repair() {
     for waiter in Waiter::ALL {
-        let mut servers = Servers::start(3);
+        let (_links, mut servers) = start(3).await;
         let (holding, polling) = (
             Host::patient(&servers, 0).await,
             Host::patient(&servers, 2).await,
@@ -297,7 +305,7 @@ async fn p13_a_poller_whose_clock_is_behind_does_not_block_a_repair() {
 async fn a_try_that_yields_releases_its_votes_and_then_pauses() {
     // Long enough that a busy machine cannot be mistaken for the pause.
     const SLOW: Duration = Duration::from_millis(150);
-    let servers = Servers::start(3);
+    let (_links, servers) = start(3).await;
     let links = servers.links_from(0, SLOW);
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.quorum(links.iter().map(Proxy::url)).await.unwrap();
@@ -320,7 +328,7 @@ async fn a_try_that_yields_releases_its_votes_and_then_pauses() {
 
 #[tokio::test]
 async fn p2_a_vote_that_force_release_deleted_does_not_count() {
-    let servers = Servers::start(3);
+    let (_links, servers) = start(3).await;
     let (trying, other) = (
         Host::patient(&servers, 0).await,
         Host::patient(&servers, 0).await,
