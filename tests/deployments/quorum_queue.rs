@@ -272,6 +272,10 @@ async fn p11_a_dead_waiter_is_skipped() {
     let mut order = acquisition_order(done).await;
     order.sort_unstable();
     assert_eq!(order, [0, 1, 2]);
+    eventually("the dead waiter's key expires", || {
+        servers.0[at].get(lock.key()).as_deref() != Some("dead")
+    })
+    .await;
     until_cleaned_up(&servers, &lock).await;
 }
 

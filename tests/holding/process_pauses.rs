@@ -172,6 +172,7 @@ async fn give_up_together(server: &Server, lock: Lock, callers: usize) {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn p13_callers_that_give_up_on_a_mutex_together_find_it_taken() {
     let server = Server::start();
     let key = unique_key();
@@ -180,6 +181,7 @@ async fn p13_callers_that_give_up_on_a_mutex_together_find_it_taken() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn p13_readers_that_give_up_together_find_the_lock_taken() {
     let server = Server::start();
     let key = unique_key();

@@ -106,7 +106,7 @@ async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
             drop(lock.lock().await.unwrap());
             until_released([server], &keys).await;
         }
-        let before = scripts(server);
+        let (before, began) = (scripts(server), Instant::now());
         for _ in 0..CYCLES {
             let guard = lock.lock().await.unwrap();
             assert_eq!(guard.keys().len(), 8);
@@ -119,7 +119,8 @@ async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
         }
         let dropped = scripts(server) - before - released;
         // If a slow machine stretches a cycle beyond 50 ms, the lease is renewed once.
-        let usual = 2 * CYCLES..=2 * CYCLES + CYCLES / 10;
+        let renewals = began.elapsed().as_millis() as u64 / 50;
+        let usual = 2 * CYCLES..=2 * CYCLES + CYCLES / 10 + renewals;
         assert!(usual.contains(&released), "{released}");
         assert!(usual.contains(&dropped), "{dropped}");
         until_all_released(server, |key| !key.contains("fence")).await;
@@ -548,7 +549,15 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaks_no_key() {
                     "`close` should succeed after the acquire is dropped at poll {times}: \
                      {closed:?}"
                 );
-                store.until_released(&keys).await;
+                // If a key were ours, it would stay for ten minutes.
+                for key in &keys {
+                    for server in store.servers(key) {
+                        eventually("our keys are deleted, and the foreign key expires", || {
+                            !server.exists(key)
+                        })
+                        .await;
+                    }
+                }
                 if is_done {
                     assert!(times > 1, "the acquire should need more than one poll");
                     break;
