@@ -19,7 +19,7 @@ jobs:
     outputs:
       commands: ${{ steps.list.outputs.commands }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: list
@@ -42,7 +42,7 @@ jobs:
       matrix:
         command: ${{ fromJSON(needs.plan.outputs.commands) }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # `.ci/full` builds earlier releases from their commits.
           fetch-depth: 0
@@ -55,7 +55,7 @@ jobs:
         with:
           shared-key: check
           save-if: ${{ matrix.command == '.ci/run' && github.ref == 'refs/heads/main' }}
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-version: 2.9.0-0
       - run: ${{ matrix.command }}
