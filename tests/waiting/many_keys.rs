@@ -21,16 +21,29 @@ fn delaying_proxy(server: &Server) -> Proxy {
     proxy
 }
 
-/// Returns the result of `try_lock_for` and how long it took. The call is retried if a busy machine
-/// delays the replies to its last requests for too long.
-async fn try_within_limit(lock: &Lock) -> (Option<LockGuard>, Duration) {
+/// Returns the result of a `try_lock_for` that took less than `bound`. The call is retried, because
+/// a busy machine can slow it down or delay the replies to its last requests for too long.
+async fn try_faster_than(bound: Duration, lock: &Lock) -> Option<LockGuard> {
     let end = Instant::now() + DEADLINE;
     loop {
         let began = Instant::now();
-        match lock.try_lock_for(LIMIT).await {
-            Err(Error::Unavailable { .. }) if began < end => until_far_holds_nothing(lock).await,
-            outcome => return (outcome.unwrap(), began.elapsed()),
+        let outcome = lock.try_lock_for(LIMIT).await;
+        let took = began.elapsed();
+        match outcome {
+            Err(Error::Unavailable { .. }) if began < end => report_retry("a wait was unavailable"),
+            Ok(guard) if took >= bound => {
+                assert!(
+                    began < end,
+                    "the keys must be requested concurrently, but it took {took:?}"
+                );
+                report_retry("a wait was slow");
+                if let Some(guard) = guard {
+                    guard.unlock().await.unwrap();
+                }
+            }
+            outcome => return outcome.unwrap(),
         }
+        until_far_holds_nothing(lock).await;
     }
 }
 
@@ -52,13 +65,10 @@ async fn until_far_holds_nothing(lock: &Lock) {
 /// `far` needs one request per key, and each request takes [`DELAY`].
 async fn assert_wait_limit_covers_all_keys(far: &Locker, near: &Locker) {
     let keys = keys(200);
+    // Sequential requests can never be faster than this, so one faster call proves concurrency.
     let one_after_another = DELAY * 200;
     let lock = far.all(&keys);
-    let (guard, took) = try_within_limit(&lock).await;
-    assert!(
-        took < one_after_another,
-        "the keys must be requested concurrently, but it took {took:?}"
-    );
+    let guard = try_faster_than(one_after_another, &lock).await;
     let guard = guard.expect("the lock should be acquired, because all of its keys are free");
     assert!(guard.keys().eq(&keys));
     let token = guard.fencing_token();
@@ -69,12 +79,8 @@ async fn assert_wait_limit_covers_all_keys(far: &Locker, near: &Locker) {
         holder.fencing_token() > token,
         "P8: the next holder must get a larger fencing token"
     );
-    let (guard, took) = try_within_limit(&lock).await;
+    let guard = try_faster_than(one_after_another, &lock).await;
     assert!(guard.is_none());
-    assert!(
-        took < one_after_another,
-        "the keys must be requested concurrently, but it took {took:?}"
-    );
     until_far_holds_nothing(&lock).await;
 }
 
