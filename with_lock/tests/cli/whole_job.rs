@@ -228,15 +228,26 @@ fn p1_a_job_is_stopped_and_the_lock_released_when_the_watcher_is_killed() {
 
 #[test]
 fn p1_a_job_does_not_keep_running_when_only_with_lock_is_suspended() {
-    for signal in [Signal::STOP, Signal::TSTP, Signal::TTIN, Signal::TTOU] {
+    let suspend_with = |signal| {
         let scene = Scene::new("-c 'timeout 1h ./script; true'");
-        let first = scene.first(TTL);
+        // The watcher may have only a third of the TTL in which to suspend the job, and a busy
+        // machine must not use that up.
+        let first = scene.first("--ttl 9s");
         let second = scene.second();
         first.signal(signal);
         assert_eq!(scene.last_write_before(second), "working");
         first.signal(Signal::CONT);
-        assert_eq!(first.end().code, Some(74));
-    }
+        let end = first.end();
+        assert_eq!(end.code, Some(74), "{end:?}");
+    };
+    thread::scope(|scope| {
+        for signal in [Signal::STOP, Signal::TSTP, Signal::TTIN, Signal::TTOU] {
+            thread::Builder::new()
+                .name(format!("{signal:?}"))
+                .spawn_scoped(scope, move || suspend_with(signal))
+                .unwrap();
+        }
+    });
 }
 
 #[test]
