@@ -18,8 +18,9 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::common::waiters::*;
 
-/// The TTL of a lease that is renewed while a subscriber is stalled.
-const LEASE: Duration = Duration::from_millis(900);
+/// The TTL of a lease that is renewed while a subscriber is stalled. It survives a pause of 2 s on
+/// a busy machine, and is much shorter than the stall, which lasts for up to [`DEADLINE`].
+const LEASE: Duration = Duration::from_secs(3);
 
 /// The subscriber for this process. The key in an event determines how it misbehaves.
 struct FaultySubscriber;
@@ -135,6 +136,16 @@ async fn until_warning(key: &str) {
     .await;
 }
 
+/// Waits until a renewal that is sent after this call has extended a lease whose TTL is [`LEASE`].
+async fn until_renewed(guard: &LockGuard) {
+    let beyond = Instant::now() + LEASE;
+    eventually("the lease is renewed", || {
+        assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
+        Instant::now() + guard.remaining() > beyond
+    })
+    .await;
+}
+
 /// Returns a key whose prefix tells the subscriber how to handle its events.
 fn key(behaviour: &str) -> String {
     format!("{behaviour}:{}", unique_key())
@@ -163,9 +174,7 @@ async fn p4_a_stalled_subscriber_delays_neither_renewals_nor_the_lost_token() {
     )
     .await;
     until_warning(&stolen).await;
-    // Keep the subscriber stalled for longer than the lease lasts.
-    tokio::time::sleep(LEASE * 2).await;
-    assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
+    until_renewed(&guard).await;
     let next = hold(&locker, &stolen, TTL).await;
     drop(next);
     until_released([&server], [&stolen]).await;
@@ -199,8 +208,7 @@ async fn p4_a_subscriber_that_stalls_in_a_span_blocks_only_that_call() {
         STUCK.lock().is_some()
     })
     .await;
-    tokio::time::sleep(LEASE * 2).await;
-    assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
+    until_renewed(&guard).await;
     drop(hold(&locker, &key("quiet"), LEASE).await);
     assert_eq!(
         *STUCK.lock(),
@@ -228,8 +236,7 @@ async fn p4_a_panicking_subscriber_does_not_affect_other_leases() {
     )
     .await;
     until_warning(&stolen).await;
-    tokio::time::sleep(LEASE * 2).await;
-    assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
+    until_renewed(&guard).await;
     let next = hold(&locker, &stolen, TTL).await;
     drop(next);
     until_released([&server], [&stolen]).await;

@@ -251,7 +251,10 @@ async fn a_master_crash_loses_no_guard_whose_ttl_outlasts_the_election() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hung_shard_delays_no_other() {
     let cluster = without_replicas();
-    let locker = locker(&cluster).await;
+    // A long timeout separates waiting for the hung node from the delays of a busy machine.
+    let timeout = Duration::from_secs(10);
+    let builder = Locker::builder().command_timeout(timeout);
+    let locker = builder.cluster(cluster.urls()).await.unwrap();
     let ttl = Duration::from_secs(5);
     let (hung, elsewhere) = (
         guards_at(&cluster, &locker, 0, 20, Duration::from_secs(2)).await,
@@ -279,9 +282,8 @@ async fn a_hung_shard_delays_no_other() {
         let (longest, done, failed) = cycles.stop().await;
         println!("{done} cycles at the others, the longest {longest:?}");
         assert_eq!(failed, 0);
-        // A request to the hung node would take a second to time out.
         assert!(
-            longest < Duration::from_millis(900),
+            longest < timeout / 2,
             "a hung shard must not delay others, but a cycle took {longest:?}"
         );
     }
