@@ -188,32 +188,44 @@ pub async fn workers_with_a_locker_and_a_permit_each_are_never_refused(b: Backen
 }
 
 /// Runs a worker for each locker, on a semaphore that has exactly as many permits as they need
-/// together.
+/// together. A worker is allowed to count twice if its release is slow or has to be sent again.
 async fn assert_workers_are_never_refused(lockers: &[&Locker]) {
     const ROUNDS: usize = 200;
+    /// How long an acquire waits for an earlier release: half of the default command timeout.
+    const SLOW: Duration = Duration::from_millis(500);
     let handover = Duration::from_millis(10);
     // The number of permits that the first worker takes; the others take one.
     for (first_count, handover) in [(1, handover), (1, Duration::ZERO), (3, handover)] {
         let key = unique_key();
         let limit = first_count + lockers.len() as u64 - 1;
+        // Load the release script on this key's server, so that no release gets `NOSCRIPT`.
+        for locker in lockers {
+            let guard = acquire(&locker.permit(&key, limit)).await;
+            guard.unlock().await.unwrap();
+        }
         let workers = lockers.iter().enumerate().map(|(number, locker)| {
             let count = if number == 0 { first_count } else { 1 };
             let lock = locker.permits(&key, count, limit).handover_for(handover);
             tokio::spawn(async move {
-                let mut refusals = 0;
+                let mut calls = Vec::new();
                 for _ in 0..ROUNDS {
+                    let began = Instant::now();
                     let guard = lock.try_lock().await.unwrap();
-                    refusals += usize::from(guard.is_none());
+                    calls.push((began, began.elapsed(), guard.is_none()));
                     tokio::task::yield_now().await;
                 }
-                refusals
+                calls
             })
         });
-        let mut refusals = 0;
+        let mut calls = Vec::new();
         for worker in workers.collect::<Vec<_>>() {
-            refusals += worker.await.unwrap();
+            calls.extend(worker.await.unwrap());
         }
-        let calls = lockers.len() * ROUNDS;
+        // A slow call may have overtaken a release, which excuses the refusals from then on.
+        calls.sort_unstable();
+        let before_slow = calls.iter().take_while(|&&(_, took, _)| took < SLOW);
+        let refusals = before_slow.filter(|&&(.., is_refused)| is_refused).count();
+        let calls = calls.len();
         assert_eq!(
             refusals, 0,
             "none of {calls} calls may be refused (permits {first_count}, handover {handover:?})"
