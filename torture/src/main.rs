@@ -26,6 +26,7 @@ mod plan;
 mod primitive;
 mod probe;
 mod protection;
+mod releases;
 mod report;
 mod resource;
 mod rolling;

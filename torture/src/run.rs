@@ -22,6 +22,7 @@ use crate::plan::Plan;
 use crate::primitive::TTLS;
 use crate::probe;
 use crate::protection::PAST_GRACE;
+use crate::releases::Releases;
 use crate::report::{self, Outcome};
 use crate::resource::Resource;
 use crate::rolling;
@@ -69,6 +70,7 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
             .err()
             .map(|error| format!("rolling upgrade: {error}"))
     });
+    let mut releases = Releases::prepare(plan, &ports).await?;
     let workers = Workers::start(plan, ports, socket, &history)?;
     let target = Target {
         nodes,
@@ -83,7 +85,8 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     };
     workers.wait_until_active().await;
     let from = now();
-    let probed = disturb(plan, &target, from + plan.seconds * 1000 * MS).await?;
+    let until = from + plan.seconds * 1000 * MS;
+    let probed = disturb(plan, &target, &mut releases, until).await?;
     let end = now();
     let usage = workers.measure();
     let finishing = Arc::clone(&workers);
@@ -91,15 +94,7 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     // Anything left by a forgotten guard or a killed worker expires within a lock's TTL plus a
     // waiter's TTL.
     tokio::time::sleep(Duration::from_millis(2500)).await;
-    let mut left = Vec::new();
-    for node in &target.nodes {
-        left.extend(left_over(&*node.server.lock().await)?);
-    }
-    if let Some(deployment) = &target.deployment {
-        for master in deployment.lock().await.masters() {
-            left.extend(left_over(master)?);
-        }
-    }
+    let left = target.keys_on_masters(left_over).await?;
     let seen = seen_by(plan, observers);
     let tally = match resource.tally.lock() {
         Ok(tally) => *tally,
@@ -107,6 +102,7 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     };
     let (mut findings, minority) = check(plan, &target, &seen, end)?;
     findings.violations.extend(probed.into_iter().chain(rolled));
+    findings.violations.extend(releases.check(&target).await?);
     let shares = history.with(|record| versions::shares(record));
     let (lives, errors) =
         history.with(|record| (record.lives.len(), std::mem::take(&mut record.errors)));
@@ -175,7 +171,12 @@ fn seen_by(plan: &Plan, observers: Vec<Observer>) -> Vec<Vec<Vec<observer::Value
 }
 
 /// Injects the plan's faults, and returns the violations that the probe found in the meantime.
-async fn disturb(plan: &Plan, target: &Target, until: u64) -> Result<Vec<String>, Box<dyn Error>> {
+async fn disturb(
+    plan: &Plan,
+    target: &Target,
+    releases: &mut Releases,
+    until: u64,
+) -> Result<Vec<String>, Box<dyn Error>> {
     let calm_from = until.saturating_sub(FAULT_FREE_TAIL).max(now());
     let measure = async {
         while now() < until {
@@ -195,9 +196,10 @@ async fn disturb(plan: &Plan, target: &Target, until: u64) -> Result<Vec<String>
             _ => Vec::new(),
         }
     };
-    let (first, second, (), probed) = tokio::join!(
+    let (first, second, (), (), probed) = tokio::join!(
         target.disturb(&plan.faults, plan.seed, calm_from),
         target.disturb(second, plan.seed + 1, calm_from),
+        releases.spread_until(calm_from),
         measure,
         probe,
     );

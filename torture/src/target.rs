@@ -249,6 +249,23 @@ impl Target {
         }
     }
 
+    /// Collects the keys that `find` returns for each independent server or current master.
+    pub async fn keys_on_masters(
+        &self,
+        find: impl Fn(&testkit::Server) -> redis::RedisResult<Vec<String>>,
+    ) -> redis::RedisResult<Vec<String>> {
+        let mut keys = Vec::new();
+        for node in &self.nodes {
+            keys.extend(find(&*node.server.lock().await)?);
+        }
+        if let Some(deployment) = &self.deployment {
+            for master in deployment.lock().await.masters() {
+                keys.extend(find(master)?);
+            }
+        }
+        Ok(keys)
+    }
+
     /// Calls `change` on the proxy of each link.
     pub fn change(&self, links: &[(usize, usize)], change: impl Fn(&Proxy)) {
         for &(lane, node) in links {
