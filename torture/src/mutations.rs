@@ -7,15 +7,16 @@
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use crate::copy::{self, Copy};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// Each mutation must be caught within a minute, spread over several short runs with different
-/// seeds.
-const BUDGET: Duration = Duration::from_secs(60);
+/// How many runs may miss a mutation before it counts as not caught. Some bugs only show when a
+/// fault hits at the right moment. One that shows in a sixth of the runs is missed by all of them
+/// about once in 50,000 times.
+const MAX_RUNS: u32 = 60;
+const SECONDS_PER_RUN: u32 = 10;
 
 struct Mutation {
     name: String,
@@ -52,14 +53,11 @@ pub fn run(only: &[String]) -> Result<()> {
         );
         let program = copy.with_mutation(&mutation, || copy.build(&mutation.name))??;
         match catch(&program, earlier.as_deref(), &mutation)? {
-            Some((after, violation)) => {
-                println!(
-                    "  the bug was caught after {:.0} s, as violation {violation}",
-                    after.as_secs_f64()
-                );
+            Some((run, violation)) => {
+                println!("  the bug was caught in run {run}, as violation {violation}");
             }
             None => {
-                println!("  the bug was NOT CAUGHT within {} s", BUDGET.as_secs());
+                println!("  the bug was NOT CAUGHT in {MAX_RUNS} runs");
                 missed.push(mutation.name);
             }
         }
@@ -181,31 +179,24 @@ impl Copy {
     }
 }
 
-/// Runs a mutated build until it finds an expected violation. Returns the time spent and the
-/// violation's text.
+/// Runs a mutated build until it finds an expected violation. Returns the number of that run and
+/// the violation's text.
 fn catch(
     program: &Path,
     earlier: Option<&Path>,
     mutation: &Mutation,
-) -> Result<Option<(Duration, String)>> {
+) -> Result<Option<(u32, String)>> {
     let beside = earlier.map(|earlier| format!("--beside={}", earlier.display()));
-    let mut spent = Duration::ZERO;
-    for seed in 1_u64.. {
-        let seconds = 10.min(BUDGET.saturating_sub(spent).as_secs());
-        if seconds == 0 {
-            break;
-        }
-        let start = Instant::now();
+    for run in 1..=MAX_RUNS {
         let output = Command::new(program)
-            .arg(format!("--seconds={seconds}"))
-            .arg(format!("--seed={seed}"))
+            .arg(format!("--seconds={SECONDS_PER_RUN}"))
+            .arg(format!("--seed={run}"))
             .arg(&mutation.over)
             .arg(&mutation.primitives)
             .arg(format!("--fault={}", mutation.faults))
             .args(&mutation.options)
             .args(&beside)
             .output()?;
-        spent += Duration::from_secs(seconds).max(start.elapsed());
         let output = String::from_utf8_lossy(&output.stdout).into_owned();
         let is_expected = |violation: &&str| {
             let kind = violation.split(':').next();
@@ -215,8 +206,9 @@ fn catch(
             .lines()
             .filter_map(|line| line.strip_prefix("VIOLATION "));
         if let Some(violation) = violations.find(is_expected) {
-            return Ok(Some((spent, violation.to_owned())));
+            return Ok(Some((run, violation.to_owned())));
         }
+        println!("  run {run} of at most {MAX_RUNS} did not catch the bug");
     }
     Ok(None)
 }
