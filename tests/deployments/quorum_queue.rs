@@ -120,9 +120,9 @@ async fn until_cleaned_up(servers: &Servers, lock: &Lock) {
     }
 }
 
-/// P11 allows a quorum to lose the order. If a waiter is slow to use its turn, the next one finds no
-/// holder and asks for votes too. One orderly round is enough, because ten waiters do not acquire in
-/// order by chance.
+/// P11 allows a quorum to lose the order. If a waiter is slow to use its turn, the next one finds
+/// no holder and asks for votes too. One orderly round is enough, because ten waiters do not
+/// acquire in order by chance.
 #[tokio::test]
 async fn waiters_of_ten_processes_acquire_in_fifo_order() {
     let servers = Servers::start(5);

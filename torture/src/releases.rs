@@ -4,7 +4,7 @@
 //! uses keys whose TTL outlasts the run, so only a release can remove them. They are all acquired
 //! before the first fault, because P10 allows a failed acquire to leave its key for one TTL.
 //!
-//! The lockers share the workers' links to the servers, but run in the driver, which no fault kills.
+//! The lockers share the workers' links, but run in the driver, which no fault kills.
 
 use std::error::Error;
 use std::time::{Duration, Instant};
