@@ -533,3 +533,30 @@ async fn a_hanging_lock_is_noticed_among_many_other_abandoned_waits() {
     })
     .await;
 }
+
+#[test]
+fn an_abandoned_wait_does_not_keep_the_name_of_its_lock() {
+    const NAME_BYTES: usize = 100_000;
+    // With a paused clock, the watchdogs run on this thread, whose allocations are counted.
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+    let _serial = runtime.block_on(serial());
+    let names = || (0..20).map(|number| format!("{number}{}", "x".repeat(NAME_BYTES)));
+    let (waiter, _guard) = runtime.block_on(async {
+        let store = InMemory::new();
+        let locker = || Locker::builder().in_memory_on(&store).unwrap();
+        (locker(), locker().all(names()).lock().await.unwrap())
+    });
+    let allocations = allocation_counter::measure(|| {
+        runtime.block_on(async {
+            for name in names() {
+                let lock = waiter.mutex(name);
+                assert!(lock.try_lock_for(SECOND / 100).await.unwrap().is_none());
+            }
+            // The lock table briefly remembers a contended key.
+            sleep(10 * SECOND).await;
+        });
+    });
+    let kept = allocations.bytes_current;
+    assert!(kept < 2 * NAME_BYTES as i64, "{kept} bytes were kept");
+}

@@ -5,8 +5,8 @@
 //! cannot track this, because it forgets a key between calls.
 
 use std::collections::HashMap;
-use std::mem::{Discriminant, discriminant};
-use std::sync::Arc;
+use std::hash::BuildHasher;
+use std::mem::discriminant;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -20,8 +20,9 @@ const MAX_GAP: Duration = Duration::from_secs(60);
 /// The maximum number of locks to track, which bounds memory use.
 const MAX_LOCKS: usize = 1024;
 
-/// The kind is included because readers can keep succeeding while a writer waits forever.
-type LockId = (Arc<str>, Discriminant<Kind>);
+/// A hash stands in for the lock's name, which can be of any length. A collision would only merge
+/// two totals.
+type LockId = u64;
 
 /// For each lock, how long a locker's calls have waited since one of them last acquired it.
 #[derive(Debug, Default)]
@@ -38,9 +39,9 @@ struct Total {
 impl AbandonedWaits {
     /// Adds a wait that has just ended without the lock. Returns `true` each time the lock's total
     /// reaches [`LONG_WAIT`].
-    pub(crate) fn add(&self, key: &Arc<str>, kind: Kind, began: Instant) -> bool {
-        let id = (Arc::clone(key), discriminant(&kind));
+    pub(crate) fn add(&self, key: &str, kind: Kind, began: Instant) -> bool {
         let mut totals = self.0.lock();
+        let id = lock_id(totals.hasher(), key, kind);
         if totals.len() >= MAX_LOCKS && !totals.contains_key(&id) {
             // Evict half at a time to amortize the scan. A lock that hangs has a large total.
             let mut sorted: Vec<_> = totals.drain().collect();
@@ -66,10 +67,16 @@ impl AbandonedWaits {
     }
 
     /// Resets the total of a lock that has been acquired.
-    pub(crate) fn on_acquired(&self, key: &Arc<str>, kind: Kind) {
+    pub(crate) fn on_acquired(&self, key: &str, kind: Kind) {
         let mut totals = self.0.lock();
         if !totals.is_empty() {
-            totals.remove(&(Arc::clone(key), discriminant(&kind)));
+            let id = lock_id(totals.hasher(), key, kind);
+            totals.remove(&id);
         }
     }
+}
+
+/// The kind is included because readers can keep succeeding while a writer waits forever.
+fn lock_id(hasher: &impl BuildHasher, key: &str, kind: Kind) -> LockId {
+    hasher.hash_one((key, discriminant(&kind)))
 }
