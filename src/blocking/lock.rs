@@ -285,7 +285,7 @@ impl Lock {
     /// entered `span`.
     fn acquire_and_record(&self, span: &Span, wait: Wait) -> Result<Option<LockGuard>, Error> {
         let acquisition = Acquisition::begin(self.0.kind);
-        let outcome = if span.is_open() {
+        let outcome = if span.wants_debug() {
             self.block_on(async move |lock| lock.acquire_reporting_wait(wait).await)
         } else {
             self.block_on(async move |lock| lock.acquire_counting_long_waits(wait).await)

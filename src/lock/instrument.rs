@@ -159,7 +159,7 @@ impl Lock {
         wait: Wait,
     ) -> Result<Option<LockGuard>, Error> {
         let acquisition = Acquisition::begin(self.kind);
-        let outcome = if span.is_open() {
+        let outcome = if span.wants_debug() {
             self.acquire_reporting_wait(wait).await
         } else {
             self.acquire_counting_long_waits(wait).await
@@ -169,7 +169,7 @@ impl Lock {
     }
 
     /// Acquires the lock, and logs who holds it if the call has to wait. This costs an extra
-    /// request, so only use it when the call's span is enabled.
+    /// request, so only use it if [`Span::wants_debug`] returns `true`.
     pub(crate) async fn acquire_reporting_wait(
         &self,
         wait: Wait,

@@ -64,6 +64,8 @@ use crate::watchdog::{CoreHandle, OwnedLock};
 /// Logging can cause extra requests to Redis. At the `DEBUG` level, a call that waits for more than
 /// 50 ms sends one additional request to find out who holds the lock. At the `INFO` level, only the
 /// [events](crate::guide::observing) that report a long wait need such a request, one per event.
+/// Without a `tracing` subscriber, the level that your `log` logger sets for `redlease` applies, even
+/// if the logger receives no events because the `log` feature of `tracing` is off.
 ///
 /// Panics in a `tracing` subscriber are caught. If a subscriber blocks, the call that emitted the
 /// event blocks with it, but leases are still renewed, [`lost`](LockGuard::lost) tokens are still

@@ -1,7 +1,7 @@
 //! Emits `tracing` events.
 //!
-//! A subscriber is user code, so it may be slow or panic. These rules keep it from affecting any
-//! lock:
+//! A subscriber is user code, so it may be slow or panic. So is a `log` logger, which can take its
+//! place. These rules keep either from affecting any lock:
 //!
 //! * Events from the watchdog's thread are forwarded to a dedicated thread, which passes them to
 //!   the subscriber in order. Events are dropped if [`MAX_QUEUED`] are already waiting, or if that
@@ -113,7 +113,7 @@ pub(crate) fn forward() {
 }
 
 /// Emits an event, either directly or on the forwarding thread. The closure may be dropped without
-/// running, so it must do nothing but call [`event!`].
+/// running, so it must do nothing but call [`event!`] or query the logger.
 pub(crate) fn emit(event: impl FnOnce() + Send + 'static) {
     run_or_forward(&FORWARDER, event);
 }

@@ -6,7 +6,7 @@ use std::pin::Pin;
 
 use tracing::Id;
 
-use crate::telemetry::is_debug;
+use crate::telemetry::{is_subscriber_at_debug, logger_accepts};
 use crate::util::panic::catch_panic;
 
 /// A span that is only opened if a subscriber is interested in it. If the subscriber panics while
@@ -17,7 +17,9 @@ pub(crate) struct Span(Option<tracing::Span>);
 impl Span {
     /// Opens a span. The closure must do nothing but create a DEBUG span with a `tracing` macro.
     pub(crate) fn open(open: impl FnOnce() -> tracing::Span) -> Self {
-        let span = is_debug().then(|| catch_panic(open)).flatten();
+        let span = is_subscriber_at_debug()
+            .then(|| catch_panic(open))
+            .flatten();
         Self(span.filter(|span| !span.is_disabled()))
     }
 
@@ -26,9 +28,10 @@ impl Span {
         Self(None)
     }
 
-    /// Returns `true` if a subscriber is interested in the span.
-    pub(crate) fn is_open(&self) -> bool {
-        self.0.is_some()
+    /// Returns `true` if a DEBUG event in this span is worth a request to Redis. A logger has no
+    /// spans, so this asks it directly, and must not run on the watchdog's thread.
+    pub(crate) fn wants_debug(&self) -> bool {
+        self.0.is_some() || logger_accepts(log::Level::Debug)
     }
 
     /// If the span is open, calls `record` to fill in its empty fields.

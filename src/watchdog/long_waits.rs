@@ -9,9 +9,9 @@ use std::time::Duration;
 use crate::backend::Claim;
 use crate::table::{LeaseRef, LongWait, WaitCause};
 use crate::telemetry::events::{emit, event, lease_event};
-use crate::telemetry::is_info;
 use crate::telemetry::metrics::measurement::{Measurement, Problem};
 use crate::telemetry::metrics::record;
+use crate::telemetry::wants_info;
 use crate::types::holder::Holders;
 use crate::watchdog::LockerCore;
 use crate::watchdog::watch::MAX_WAITERS;
@@ -21,8 +21,7 @@ impl LockerCore {
         let core = Arc::clone(self);
         match cause {
             WaitCause::Any => record(Measurement::Problem(Problem::LongWait)),
-            WaitCause::Holder(claim) if is_info() => self.spawn(report_holder(core, claim, waited)),
-            WaitCause::Holder(_) => {}
+            WaitCause::Holder(claim) => self.spawn(report_holder(core, claim, waited)),
             WaitCause::KeyWithoutTtl(claim) => self.spawn(report_missing_ttl(core, claim, waited)),
             WaitCause::OwnGuards(newest) => report_own_guards(newest, waited),
         }
@@ -44,6 +43,9 @@ fn report_own_guards(held: LeaseRef, waited: Duration) {
 
 /// Reports who holds the lock, unless the waiter has acquired it by now.
 async fn report_holder(core: Arc<LockerCore>, claim: Arc<Claim>, waited: Duration) {
+    if !wants_info().await {
+        return;
+    }
     let holders = holders(&core, &claim).await;
     let queued = holders.waiting;
     let Some(holder) = holders.holders.into_iter().next() else {

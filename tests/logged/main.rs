@@ -7,6 +7,7 @@ mod common;
 mod control_characters;
 mod event_limits;
 mod fencing_counter;
+mod log_crate;
 mod long_names;
 mod no_pushes;
 mod observing;
