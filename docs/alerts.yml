@@ -77,4 +77,5 @@ groups:
           summary: "{{ $labels.instance }} has waited more than 10 s for a lock"
           description: >-
             The holder may be hanging, or the lock may be overloaded. The still_waiting and waiting_for_own_lock
-            events name the lock, and Locker::list shows who holds it.
+            events name the lock, and Locker::list shows who holds it. Short waits add up, so a host that keeps
+            losing a brief try_lock_for also raises this alert, without those events. Use try_lock or a campaign there.
