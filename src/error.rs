@@ -495,10 +495,12 @@ fn sanitize(error: &(dyn std::error::Error + 'static), output: &str) -> String {
 pub(crate) enum RefusalReason {
     NoPassword,
     WrongPassword,
+    UserWithoutPassword,
     NoPermission,
     MissingCommand,
     ProtectedMode,
     Tls,
+    UnknownAuthority,
     WrongUrl,
     WrongType,
 }
@@ -508,10 +510,18 @@ impl fmt::Display for RefusalReason {
         f.write_str(match self {
             Self::NoPassword => "no password was given",
             Self::WrongPassword => "the user or the password is wrong",
+            Self::UserWithoutPassword => {
+                "the user or the password is wrong: the url has a user but no password, which \
+                 needs a colon before it, as in redis://:PASSWORD@HOST"
+            }
             Self::NoPermission => "the user lacks a permission",
             Self::MissingCommand => "a command is forbidden or missing",
             Self::ProtectedMode => "it only accepts local connections",
             Self::Tls => "a certificate or TLS setting was rejected",
+            Self::UnknownAuthority => {
+                "a certificate or TLS setting was rejected: if the server uses a private CA, pass \
+                 that CA's certificate to `root_certificates`"
+            }
             Self::WrongUrl => "the url does not match the server's configuration",
             Self::WrongType => "a key is in use for something else",
         })

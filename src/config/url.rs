@@ -22,6 +22,11 @@ const FORM: &str = "the redis url is not usable: write redis://USER:PASSWORD@HOS
                     rediss://… for TLS, or unix:///PATH; in the user and the password, write / as \
                     %2F, ? as %3F, # as %23, @ as %40 and % as %25";
 
+const SOCKET_FORM: &str = "the redis url is not usable: write unix:///PATH or \
+                           unix:///PATH?pass=PASSWORD, adding &user=USER and &db=DATABASE if \
+                           needed; in the user and the password, write & as %26, # as %23, + as \
+                           %2B and % as %25";
+
 const MISTYPED: &str = "the redis url has an option or a password in its host or path: write \
                         redis://USER:PASSWORD@HOST:PORT/DATABASE or \
                         unix:///PATH?user=USER&pass=PASSWORD";
@@ -38,7 +43,7 @@ pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<Connection
         tls::ensure_compiled_in()?;
     }
     if has_misread_credentials(url) {
-        return refuse(FORM);
+        return refuse(&advice_on_malformed(url));
     }
     // If the option is repeated, the last one wins, as in redis-rs.
     let protocols = parsed.query_pairs().filter(|(name, _)| name == "protocol");
@@ -49,7 +54,7 @@ pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<Connection
     };
     // Discard the redis-rs error, because it may include part of the URL.
     let Ok(info) = url.into_connection_info() else {
-        return refuse(FORM);
+        return refuse(&advice_on_malformed(url));
     };
     let ignored = ignored_options(url);
     for (name, value) in &ignored {
@@ -64,16 +69,17 @@ pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<Connection
     Ok(info)
 }
 
-/// Returns the error message for a string that redis-rs does not accept as a URL.
+/// Returns the error message for a string that redis-rs rejects or misreads.
 fn advice_on_malformed(url: &str) -> String {
     let scheme = url.split(':').next().unwrap_or_default();
-    if redis::parse_redis_url(&format!("{scheme}://host")).is_some() {
-        return FORM.to_owned();
+    match redis::parse_redis_url(&format!("{scheme}://host")) {
+        Some(url) if url.scheme().ends_with("unix") => SOCKET_FORM.to_owned(),
+        Some(_) => FORM.to_owned(),
+        None => format!(
+            "a redis url begins with redis://, rediss:// (for TLS) or unix://; for several \
+             servers, use {FORMS}"
+        ),
     }
-    format!(
-        "a redis url begins with redis://, rediss:// (for TLS) or unix://; for several servers, \
-         use {FORMS}"
-    )
 }
 
 /// Completes the connection settings by applying the protocol and the certificates, and by setting

@@ -15,7 +15,8 @@ fn assert_names(error: &Error, reason: &str) {
         !message.contains(&refusal_cause(error)),
         "the message must not repeat its source: {message}"
     );
-    assert!(!message.contains("hunter"), "{message}");
+    let printed = format!("{message} {error:?}");
+    assert!(!printed.contains("hunter"), "{printed}");
 }
 
 async fn refusal_at(url: String, key: &str) -> Error {
@@ -24,6 +25,8 @@ async fn refusal_at(url: String, key: &str) -> Error {
 }
 
 const WRONG_PASSWORD: &str = "the user or the password is wrong";
+const NO_COLON: &str = "the user or the password is wrong: the url has a user but no password, which \
+                        needs a colon before it, as in redis://:PASSWORD@HOST";
 const NO_PASSWORD: &str = "no password was given";
 const NO_PERMISSION: &str = "the user lacks a permission";
 const NO_COMMAND: &str = "a command is forbidden or missing";
@@ -42,6 +45,7 @@ async fn the_message_of_a_refusal_names_its_cause() {
     for (login, database, key, reason) in [
         (":hunter3@", 0, "k", WRONG_PASSWORD),
         ("nobody:hunter2@", 0, "k", WRONG_PASSWORD),
+        ("hunter2@", 0, "k", NO_COLON),
         ("", 0, "k", NO_PASSWORD),
         ("nokeys:pw@", 0, "k", NO_PERMISSION),
         ("noscripts:pw@", 0, "k", NO_PERMISSION),
@@ -70,6 +74,8 @@ async fn the_message_of_a_refusal_names_its_cause_in_each_deployment() {
         (format!("redis+quorum://:hunter3@{hosts}"), WRONG_PASSWORD),
         (format!("redis+cluster://:hunter3@{hosts}"), WRONG_PASSWORD),
         (format!("redis+cluster://:hunter2@{hosts}"), WRONG_URL),
+        (format!("redis+quorum://hunter2@{hosts}"), NO_COLON),
+        (format!("redis+cluster://hunter2@{hosts}"), NO_COLON),
         (format!("redis+quorum://{hosts}"), NO_PASSWORD),
         (
             format!("redis+sentinel://{hosts}/master?sentinel_password=hunter3"),
@@ -78,10 +84,25 @@ async fn the_message_of_a_refusal_names_its_cause_in_each_deployment() {
     ] {
         assert_names(&refusal_at(url, "k").await, reason);
     }
+    let sentinel = format!("redis://hunter2@{}", address(&servers.0[0]));
+    let error = Locker::sentinel([sentinel], "master").await.unwrap_err();
+    assert_names(&error, NO_COLON);
     let in_memory = Locker::in_memory();
     let _reader = in_memory.reader("k").lock().await.unwrap();
     let error = in_memory.mutex("k").try_lock().await.unwrap_err();
     assert_names(&error, WRONG_TYPE);
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn a_colon_is_not_suggested_where_it_would_not_help() {
+    let server = Server::with(&["--requirepass", "hunter2"]);
+    let url = format!("unix://{}?user=ann", server.socket().display());
+    assert_names(&refusal_at(url, "k").await, WRONG_PASSWORD);
+
+    let empty = || async { std::io::Result::Ok(redlease::Credentials::new("").user("ann")) };
+    let connecting = Locker::builder().credentials(empty).connect(server.url());
+    assert_names(&connecting.await.unwrap_err(), WRONG_PASSWORD);
 }
 
 /// Valkey 8 and later word this error differently from Redis.

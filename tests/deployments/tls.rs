@@ -154,7 +154,7 @@ async fn a_trusted_client_certificate_is_accepted() {
 async fn a_server_certificate_from_an_unknown_ca_is_refused() {
     let (authority, other) = (Authority::new(), Authority::new());
     let server = server!(Tls::new(&authority, authority.server()));
-    let why = "invalid peer certificate";
+    let why = "`root_certificates`: invalid peer certificate";
     assert_refused(trusting(&other), &server.tls_url(), why).await;
     assert_refused(patient(), &server.tls_url(), why).await;
 }

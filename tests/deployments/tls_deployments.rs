@@ -62,7 +62,8 @@ async fn a_cluster_certificate_from_an_unknown_ca_is_refused() {
     let cluster = cluster(launch);
     let urls = nodes(&cluster);
     let connect = async || trusting(&other).cluster(&urls).await;
-    assert_refused(connect, "invalid peer certificate").await;
+    assert_refused(&connect, "invalid peer certificate").await;
+    assert_refused(connect, "`root_certificates`").await;
 }
 
 #[tokio::test]
@@ -123,7 +124,8 @@ async fn a_sentinel_certificate_from_an_unknown_ca_is_refused() {
     let set = sentinels(launch);
     let urls = urls(&set);
     let connect = async || trusting(&other).sentinel(&urls, master()).await;
-    assert_refused(connect, "invalid peer certificate").await;
+    assert_refused(&connect, "invalid peer certificate").await;
+    assert_refused(connect, "`root_certificates`").await;
 }
 
 #[tokio::test]

@@ -137,6 +137,31 @@ async fn credentials_in_the_path_of_a_socket_are_invalid() {
 }
 
 #[tokio::test]
+async fn an_unusable_socket_url_is_answered_with_the_form_that_works() {
+    const FORM: &str = "unix:///PATH?pass=PASSWORD";
+    let server = Server::with(&["--requirepass", &format!("{SECRET}&#+%")]);
+    let socket = server.socket().display().to_string();
+    for scheme in ["unix", "redis+unix", "valkey+unix", "UNIX"] {
+        for rest in [
+            format!(":{SECRET}@{socket}"),
+            format!("{SECRET}@{socket}"),
+            format!("ann:{SECRET}@{socket}"),
+            format!(":{SECRET}@localhost{socket}"),
+            format!("{socket}?pass=a#{SECRET}"),
+            format!("{socket}?db={SECRET}"),
+        ] {
+            let url = format!("{scheme}://{rest}");
+            let text = printed(&Locker::builder().connect_lazily(&url));
+            assert!(text.contains(FORM), "{url}: {text}");
+            assert!(!text.contains(SECRET), "{url}: {text}");
+        }
+    }
+    let url = FORM.replace("PASSWORD", &format!("{SECRET}%26%23%2B%25"));
+    let url = url.replace("/PATH", &socket) + "&user=default&db=1";
+    Locker::connect(url).await.expect("the advice should work");
+}
+
+#[tokio::test]
 async fn unusual_paths_and_master_names_still_work() {
     let server = Server::start();
     let folder = server.folder().display();

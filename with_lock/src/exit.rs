@@ -39,6 +39,7 @@ const RUST_ADVICE: &[(&str, &str)] = &[
         "`root_certificates` and `client_certificate` of the `Builder`",
         "--tls-ca, --tls-cert and --tls-key",
     ),
+    ("to `root_certificates`", "to --tls-ca"),
     ("pass it to `Locker::connect`", "give it to --url"),
     (
         "pass its own url to `Locker::connect`",

@@ -27,7 +27,7 @@ use self::without as imp;
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 pub(crate) use self::imp::ClientCertificate;
 pub(crate) use self::imp::{
-    Certificates, Handshake, Tls, ensure_compiled_in, is_not_tls, is_refusal,
+    Certificates, Handshake, Tls, ensure_compiled_in, is_not_tls, is_refusal, is_unknown_authority,
 };
 
 impl Certificates {

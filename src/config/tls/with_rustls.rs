@@ -227,6 +227,18 @@ pub(crate) fn is_refusal(error: &RedisError) -> bool {
     }
 }
 
+/// Returns `true` if no CA that we trust has signed the server's certificate. rustls reports a bad
+/// signature if we trust another CA with the same name, such as one that has since been recreated.
+pub(crate) fn is_unknown_authority(error: &RedisError) -> bool {
+    use rustls::CertificateError::{BadSignature, UnknownIssuer};
+    matches!(
+        rustls_error(error),
+        Some(rustls::Error::InvalidCertificate(
+            UnknownIssuer | BadSignature
+        ))
+    )
+}
+
 /// Returns `true` if the server sent something that is not TLS.
 pub(crate) fn is_not_tls(error: &RedisError) -> bool {
     matches!(rustls_error(error), Some(rustls::Error::InvalidMessage(_)))

@@ -61,6 +61,10 @@ pub(crate) fn is_refusal(_: &RedisError) -> bool {
     false
 }
 
+pub(crate) fn is_unknown_authority(_: &RedisError) -> bool {
+    false
+}
+
 pub(crate) fn is_not_tls(_: &RedisError) -> bool {
     false
 }

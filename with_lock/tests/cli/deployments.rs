@@ -120,5 +120,6 @@ fn tls_ca_sets_the_trusted_root_certificate() {
     );
     assert_eq!(end_of(&mut with_lock(&server, &line)).code, Some(0));
     let line = format!("--url {} job -- true", server.tls_url());
-    assert_eq!(end_of(&mut with_lock(&server, &line)).code, Some(77));
+    let end = end_of(&mut with_lock(&server, &line));
+    crate::failures::check(&end, 77, "CA's certificate to --tls-ca");
 }

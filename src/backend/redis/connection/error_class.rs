@@ -114,6 +114,9 @@ pub(crate) fn is_permanent_connect_error(error: &RedisError) -> bool {
 
 /// Returns the reason why the server or the TLS handshake refused the request, if known.
 pub(crate) fn reason_of(error: &RedisError) -> Option<RefusalReason> {
+    if tls::is_unknown_authority(error) {
+        return Some(RefusalReason::UnknownAuthority);
+    }
     refusal_reason(error).or_else(|| tls::is_refusal(error).then_some(RefusalReason::Tls))
 }
 

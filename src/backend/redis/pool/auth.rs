@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use redis::{Cmd, RedisConnectionInfo, RedisError};
+use redis::{Cmd, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError};
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{fault_of, server_error};
 use crate::backend::redis::connection::server_error::{ServerError, without_arguments};
-use crate::error::Fault;
+use crate::error::{Fault, RefusalReason};
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
 
@@ -47,6 +47,22 @@ pub(super) async fn log_in(
         report_no_users(Arc::clone(connection.server()));
     }
     Ok(())
+}
+
+/// Explains a refused login if the URL has the form `redis://WORD@HOST`. We read that word as a user
+/// name, but `redis-cli` reads it as a password, so it must not be shown.
+pub(crate) fn explain_missing_colon(reason: RefusalReason, url: &ConnectionInfo) -> RefusalReason {
+    let settings = url.redis_settings();
+    let has_only_user = settings.username().is_some()
+        && settings.password() == Some("")
+        && !matches!(url.addr(), ConnectionAddr::Unix(_));
+    match reason {
+        // A server without users ignores the name, and then asks for a password.
+        RefusalReason::WrongPassword | RefusalReason::NoPassword if has_only_user => {
+            RefusalReason::UserWithoutPassword
+        }
+        _ => reason,
+    }
 }
 
 fn report_no_users(server: Arc<str>) {

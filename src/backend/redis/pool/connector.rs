@@ -48,7 +48,7 @@ use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
 use crate::backend::redis::connection::push::{MissingPush, PushReceiver, PushWarnings};
 use crate::backend::redis::connection::server_error::ServerError;
-use crate::backend::redis::pool::auth::log_in;
+use crate::backend::redis::pool::auth::{explain_missing_colon, log_in};
 use crate::backend::redis::pool::endpoint::{self, Endpoint};
 use crate::backend::redis::pool::settings::{ConnectOptions, await_provider};
 use crate::backend::redis::pool::subscribe::Publish;
@@ -242,6 +242,11 @@ impl Connector {
         // The provider may lag behind the server, so a rejected login is not immediately final.
         if was_reached && self.options.credentials.is_some() && is_login_refused(&fault) {
             fault.permanent = self.login(&target).on_refusal();
+        }
+        if self.options.credentials.is_none()
+            && let Some(reason) = fault.reason()
+        {
+            fault = fault.because(explain_missing_colon(reason, &target.info));
         }
         fault.server =
             endpoint::describe_server(&*self.endpoint, &target.server, target.info.addr());

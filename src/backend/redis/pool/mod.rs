@@ -30,7 +30,7 @@
 //!   it replaces the current one, whose requests are abandoned. A slow link or a hung server delays
 //!   the new connection as much as the reply, so neither causes requests to be abandoned.
 
-mod auth;
+pub(crate) mod auth;
 mod connector;
 pub(crate) mod distinct_servers;
 pub(crate) mod endpoint;

@@ -19,6 +19,7 @@ use crate::backend::redis::connection::error_class::{
     fault_of, is_permanent_connect_error, reason_of,
 };
 use crate::backend::redis::connection::server_error::{ServerError, without_arguments};
+use crate::backend::redis::pool::auth::explain_missing_colon;
 use crate::backend::redis::pool::scheme;
 use crate::config::tls::{Handshake, Tls};
 use crate::error::{Fault, RefusalReason};
@@ -243,11 +244,11 @@ impl LookupError {
         }
     }
 
-    pub(super) fn reason(&self) -> Option<RefusalReason> {
+    pub(super) fn reason(&self, sentinel: &Sentinel) -> Option<RefusalReason> {
         match self {
             Self::UnknownMaster => Some(RefusalReason::WrongUrl),
             Self::NotLoggedIn => Some(RefusalReason::NoPassword),
-            Self::Redis(error) => reason_of(error),
+            Self::Redis(error) => Some(explain_missing_colon(reason_of(error)?, &sentinel.info)),
             Self::NotReached(fault) => fault.reason(),
             Self::TimedOut => None,
         }

@@ -339,7 +339,8 @@ impl Sentinels {
         let master = &self.master_name;
         let text = format!("no sentinel names a master {master:?}: {reasons}");
         let permanent = errors.iter().all(LookupError::is_permanent);
-        let refusal_reason = errors.iter().find_map(LookupError::reason);
+        let mut failures = self.all.iter().zip(errors);
+        let refusal_reason = failures.find_map(|(sentinel, error)| error.reason(sentinel));
         Fault::new(permanent, &self.name, io::Error::other(text)).because(refusal_reason)
     }
 }
