@@ -228,7 +228,7 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// Formats a duration compactly, such as `1m12s`, in the syntax that our options accept.
-fn rounded(time: Duration) -> String {
+pub(crate) fn rounded(time: Duration) -> String {
     let seconds = time.as_secs();
     let (minutes, hours) = (seconds / 60, seconds / 3600);
     if minutes == 0 {

@@ -75,10 +75,11 @@ impl Run {
         let Some(guard) = guard else {
             return Ok(Exit::Code(self.not_acquired()));
         };
+        let acquired = Instant::now();
         match self.start(&guard, &mut signals, children).await {
-            Ok(job) => Ok(self.supervise(job, guard, &mut signals).await),
+            Ok(job) => Ok(self.supervise(job, guard, acquired, &mut signals).await),
             Err(error) => {
-                self.release(guard).await;
+                self.release(guard, acquired).await;
                 Err(Failure::to_start(&self.words()[0], &error))
             }
         }
@@ -240,12 +241,18 @@ impl Run {
     }
 
     /// Waits for the job to finish, terminating it if necessary, and then releases the lock.
-    async fn supervise(&self, mut job: Job, guard: LockGuard, signals: &mut Signals) -> Exit {
+    async fn supervise(
+        &self,
+        mut job: Job,
+        guard: LockGuard,
+        acquired: Instant,
+        signals: &mut Signals,
+    ) -> Exit {
         let mut supervisor = Supervisor::new(&mut job, &guard, signals, self.ttl);
         let interruption = match supervisor.wait(self.max_hold).await {
             Ok(status) => {
                 job.kill_watcher();
-                if !self.release(guard).await {
+                if !self.release(guard, acquired).await {
                     return Exit::Code(LOST);
                 }
                 self.explain_shell_failure(status);
@@ -270,7 +277,7 @@ impl Run {
             ),
             Interruption::WatcherDied => (INTERNAL, "the watcher process died".to_owned()),
         };
-        self.release(guard).await;
+        self.release(guard, acquired).await;
         let cause = format!("lock {:?}: {cause}", self.key);
         print_diagnostic(join_sentences(&cause, &outcome));
         Exit::Code(status)
@@ -289,7 +296,7 @@ impl Run {
     }
 
     /// Releases the lock. Returns `false` if it turns out that the lock had already been lost.
-    async fn release(&self, guard: LockGuard) -> bool {
+    async fn release(&self, guard: LockGuard, acquired: Instant) -> bool {
         match guard.unlock().await {
             Err(Error::Lost(_)) => {
                 print_diagnostic(format_args!(
@@ -299,7 +306,15 @@ impl Run {
                 false
             }
             Ok(()) => {
-                self.log_verbose(|| format!("lock {:?}: released", self.key));
+                let min_hold = self.hold_at_least.unwrap_or_default();
+                self.log_verbose(|| match min_hold.saturating_sub(acquired.elapsed()) {
+                    Duration::ZERO => format!("lock {:?}: released", self.key),
+                    left => format!(
+                        "lock {:?}: released, but --hold-at-least keeps it taken for another {}",
+                        self.key,
+                        report::rounded(left)
+                    ),
+                });
                 true
             }
             Err(error) => {

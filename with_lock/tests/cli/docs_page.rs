@@ -1,4 +1,4 @@
-//! `docs/with_lock.md` agrees with `--help`.
+//! `docs/with_lock.md` agrees with `--help`, and its systemd unit does what it says.
 
 use std::collections::BTreeSet;
 
@@ -91,4 +91,23 @@ fn the_documented_environment_variables_match_the_help() {
         ours.map(str::to_owned).collect()
     };
     assert_eq!(names(section("ENVIRONMENT")), names(&help));
+}
+
+#[test]
+fn the_documented_unit_reports_a_skipped_run_and_can_be_rerun_early() {
+    let server = Server::start();
+    let arguments_after = |start: &str| {
+        let (_, rest) = PAGE.split_once(start).expect(start);
+        rest.lines().next().unwrap().trim_end_matches('\\')
+    };
+    let unit = arguments_after("ExecStart=/usr/local/bin/with_lock ");
+    let start = |job| end_of(with_lock(&server, unit).arg(job));
+    assert_eq!(start("false").code, Some(1));
+    let skipped = start("true");
+    assert_eq!(skipped.code, Some(75));
+    assert!(skipped.stderr.contains("not acquired"), "{skipped:?}");
+
+    let release = arguments_after("/etc/nightly.env /usr/local/bin/with_lock ");
+    assert_eq!(end_of(&mut with_lock(&server, release)).code, Some(0));
+    assert_eq!(start("true").code, Some(0));
 }

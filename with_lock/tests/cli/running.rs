@@ -170,6 +170,16 @@ fn a_verbose_run_logs_the_acquire_and_the_release() {
 }
 
 #[test]
+fn a_verbose_run_says_how_long_the_lock_stays_taken() {
+    let server = Server::start();
+    let end = run(&server, "-v --hold-at-least 2h30m50s long", "true");
+    let line = "released, but --hold-at-least keeps it taken for another 2h30m\n";
+    assert!(end.stderr.ends_with(line), "{end:?}");
+    let end = run(&server, "-v --hold-at-least 50ms short", "sleep 0.1");
+    assert!(end.stderr.ends_with(": released\n"), "{end:?}");
+}
+
+#[test]
 fn a_verbose_run_logs_the_current_holder() {
     let server = Server::start();
     let mut first = with_lock(&server, "job -- cat");
