@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use redlease::{Error, Locker, LostReason};
-use testkit::{DEADLINE, Sentinels, unique_key, until_released};
+use testkit::{DEADLINE, Sentinels, eventually, unique_key};
 use tokio::time::{sleep, timeout};
 
 use crate::sentinel_faults::{PROMPTLY, lock, lock_for, locker_of, until_lost, uses_master};
@@ -151,7 +151,8 @@ async fn failovers(count: usize) {
     let master = &set.servers[set.master()];
     for (key, resource) in keys.iter().zip(&resources) {
         let acquisitions = resource.check();
-        until_released([master], [key]).await;
+        // P9 allows a release to be lost in a failover.
+        eventually("the key is deleted or expires", || !master.exists(key)).await;
         println!(
             "{acquisitions} acquisitions, {} writes rejected",
             resource.rejected.load(Ordering::Relaxed)

@@ -106,23 +106,28 @@ async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
             drop(lock.lock().await.unwrap());
             until_released([server], &keys).await;
         }
-        let (before, began) = (scripts(server), Instant::now());
-        for _ in 0..CYCLES {
-            let guard = lock.lock().await.unwrap();
-            assert_eq!(guard.keys().len(), 8);
-            guard.unlock().await.unwrap();
+        for is_dropped in [false, true] {
+            let (before, mut slow_cycles) = (scripts(server), 0);
+            for _ in 0..CYCLES {
+                let began = Instant::now();
+                let guard = lock.lock().await.unwrap();
+                assert_eq!(guard.keys().len(), 8);
+                if is_dropped {
+                    drop(guard);
+                } else {
+                    guard.unlock().await.unwrap();
+                }
+                until_released([server], &keys).await;
+                // If a slow machine stretches a cycle beyond 50 ms, the lease is renewed once.
+                slow_cycles += u64::from(began.elapsed() >= Duration::from_millis(50));
+            }
+            let requests = scripts(server) - before;
+            let usual = 2 * CYCLES..=2 * CYCLES + CYCLES / 10 + slow_cycles;
+            assert!(
+                usual.contains(&requests),
+                "expected {usual:?} requests, got {requests}"
+            );
         }
-        let released = scripts(server) - before;
-        for _ in 0..CYCLES {
-            drop(lock.lock().await.unwrap());
-            until_released([server], &keys).await;
-        }
-        let dropped = scripts(server) - before - released;
-        // If a slow machine stretches a cycle beyond 50 ms, the lease is renewed once.
-        let renewals = began.elapsed().as_millis() as u64 / 50;
-        let usual = 2 * CYCLES..=2 * CYCLES + CYCLES / 10 + renewals;
-        assert!(usual.contains(&released), "{released}");
-        assert!(usual.contains(&dropped), "{dropped}");
         until_all_released(server, |key| !key.contains("fence")).await;
         assert_eq!(server.command::<u64>(&["DBSIZE"]), 8);
     }

@@ -285,7 +285,16 @@ async fn surviving_processes_acquire_in_order_after_half_of_the_waiters_are_kill
         longest_ascending_subsequence(&holders) + OUT_OF_ORDER >= holders.len(),
         "{holders:?}"
     );
-    drop(processes);
+    for (_, process) in &mut processes {
+        eventually("the process exits", || {
+            process.0.try_wait().unwrap().is_some()
+        })
+        .await;
+    }
     let () = server.command(&["DEL", "log"]);
-    assert_eq!(until_only_fences_are_left(&server).await, 1);
+    // The last release may have granted the lock to a process that was killed.
+    eventually("the keys of the killed processes expire", || {
+        server.command::<Vec<String>>(&["KEYS", "*"]) == [format!("{{{key}}}:fence")]
+    })
+    .await;
 }

@@ -194,6 +194,7 @@ async fn assert_workers_are_never_refused(lockers: &[&Locker]) {
     /// How long an acquire waits for an earlier release: half of the default command timeout.
     const SLOW: Duration = Duration::from_millis(500);
     let handover = Duration::from_millis(10);
+    let mut checked = 0;
     // The number of permits that the first worker takes; the others take one.
     for (first_count, handover) in [(1, handover), (1, Duration::ZERO), (3, handover)] {
         let key = unique_key();
@@ -224,6 +225,7 @@ async fn assert_workers_are_never_refused(lockers: &[&Locker]) {
         // A slow call may have overtaken a release, which excuses the refusals from then on.
         calls.sort_unstable();
         let before_slow = calls.iter().take_while(|&&(_, took, _)| took < SLOW);
+        checked += before_slow.clone().count();
         let refusals = before_slow.filter(|&&(.., is_refused)| is_refused).count();
         let calls = calls.len();
         assert_eq!(
@@ -231,6 +233,10 @@ async fn assert_workers_are_never_refused(lockers: &[&Locker]) {
             "none of {calls} calls may be refused (permits {first_count}, handover {handover:?})"
         );
     }
+    assert!(
+        checked >= ROUNDS,
+        "only {checked} calls came before a slow one, so the acquires seem to stall"
+    );
 }
 
 pub async fn a_large_permit_request_is_not_overtaken_by_a_small_one(b: Backend) {
