@@ -25,8 +25,8 @@
 //! * **D2** If the watchdog stops for any reason, all held leases are lost and the locker is
 //!   closed. No lease stays held without being renewed, and no caller is left waiting for the
 //!   watchdog.
-//! * **D3** `tracing` subscribers are never called on the watchdog's thread. A loss is only
-//!   reported to them after the lease is marked as lost, its token is cancelled and its turn has
+//! * **D3** Our own events never call a subscriber or a logger on the watchdog's thread. A loss is
+//!   only reported after the lease is marked as lost, its token is cancelled and its turn has
 //!   ended (P4).
 //! * **D4** Callers cannot pile up work ahead of deadlines and renewals. Releases and cleanups go
 //!   through a queue that sends a bounded number at a time (`release/queue.rs`). Watches and
