@@ -197,7 +197,8 @@ fn catch(
             .args(&mutation.options)
             .args(&beside)
             .output()?;
-        let output = String::from_utf8_lossy(&output.stdout).into_owned();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let output = String::from_utf8_lossy(&output.stdout);
         let is_expected = |violation: &&str| {
             let kind = violation.split(':').next();
             mutation.shows.iter().any(|shown| Some(&**shown) == kind)
@@ -209,6 +210,7 @@ fn catch(
             return Ok(Some((run, violation.to_owned())));
         }
         println!("  run {run} of at most {MAX_RUNS} did not catch the bug");
+        eprint!("{errors}");
     }
     Ok(None)
 }
