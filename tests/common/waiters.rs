@@ -87,6 +87,26 @@ pub async fn until_queued(server: &Server, key: &str, count: u64) {
     eventually(&what, || queued(server, key) == count).await;
 }
 
+/// Like [`until_queued`], but for any store.
+pub async fn until_one_waits(lock: &Lock) {
+    let queued = async {
+        while lock.holders().await.unwrap().waiting == 0 {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    within(DEADLINE, "the waiter is in the queue", queued).await;
+}
+
+/// Waits until a new waiter has left the queue, and gives up before its entry would expire.
+pub async fn until_none_waits(lock: &Lock) {
+    let left = async {
+        while lock.holders().await.unwrap().waiting > 0 {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    within(Duration::from_secs(2), "the waiter leaves the queue", left).await;
+}
+
 /// Waits until every lease ends more than `span` after this call. If `span` is at least the TTL,
 /// only a renewal that was sent after the call can achieve that.
 pub async fn until_renewed<'a>(guards: impl IntoIterator<Item = &'a LockGuard>, span: Duration) {

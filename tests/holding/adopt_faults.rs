@@ -122,7 +122,6 @@ async fn p10_a_cancelled_into_lease_or_adopt_leaves_no_key() {
     let giver = connect(&server).await;
     for gives in [true, false] {
         let key = unique_key();
-        let is_free = || !server.exists(&key);
         let lock = match gives {
             true => locker.mutex(&key).ttl(TTL),
             false => giver.mutex(&key).ttl(TTL),
@@ -155,11 +154,7 @@ async fn p10_a_cancelled_into_lease_or_adopt_leaves_no_key() {
             }
             drop(adopting);
         }
-        eventually(
-            "the cancelled call's key is deleted, long before its TTL",
-            is_free,
-        )
-        .await;
+        until_released([&server], [&key]).await;
     }
 }
 

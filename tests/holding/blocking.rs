@@ -23,7 +23,7 @@ fn a_guard_holds_the_lock_until_the_end_of_its_scope() {
     let (one, other) = (blocking_locker(&server), blocking_locker(&server));
     let key = unique_key();
     {
-        let guard = one.mutex(&key).lock().unwrap();
+        let guard = one.mutex(&key).ttl(10 * DEADLINE).lock().unwrap();
         assert_eq!(server.get(&key).as_deref(), Some(guard.value()));
         assert!(other.mutex(&key).try_lock().unwrap().is_none());
         let holder = other

@@ -130,6 +130,7 @@ async fn no_release_is_sent_more_than_twice() {
     let locker = connect(server.url()).await;
     // A writer's key is never checked, and its releases are not batched.
     let lock = locker.writer(unique_key());
+    let lock = lock.wait_limit(TTL / 2);
     hold(&lock).await.unlock().await.unwrap();
     let before = scripts(&server);
     for _ in 0..CYCLES {
@@ -447,7 +448,7 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_blocked() {
     let server = Server::start();
     let (locker, other) = (connect(server.url()).await, connect(server.url()).await);
     for _ in 0..ROUNDS {
-        let lock = locker.mutex(unique_key());
+        let lock = locker.mutex(unique_key()).ttl(10 * DEADLINE);
         let (guard, granted) = guard_with_remote_waiter(&server, &lock, &other).await;
         drop(guard);
         let mut again = Box::pin(lock.lock());
@@ -470,7 +471,7 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_cancelled_or_not_pol
     let proxy = Proxy::in_front_of(server.port);
     let (locker, other) = (connect(proxy.url()).await, connect(server.url()).await);
     for round in 0..2 * ROUNDS {
-        let lock = locker.mutex(unique_key());
+        let lock = locker.mutex(unique_key()).ttl(10 * DEADLINE);
         let (guard, granted) = guard_with_remote_waiter(&server, &lock, &other).await;
         // Make sure that only the watchdog can release the lock.
         proxy.hold_connection(CALLER);

@@ -9,11 +9,11 @@ mod cost_of_watches;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use redis::{Commands, Connection};
+use redis::Connection;
 use redlease::{LockGuard, Locker, LostReason};
 use testkit::{DEADLINE, Server, eventually, report_skip, unique_key, until_released};
 
-use crate::common::waiters::{connect, scripts};
+use crate::common::waiters::{connect, scripts, until_only_fences_are_left};
 
 fn info(connection: &mut Connection, section: &str) -> String {
     let reply = redis::cmd("INFO").arg(section).query(connection);
@@ -185,9 +185,7 @@ async fn a_dropped_guard_is_released_with_at_most_one_request() {
         .unlock()
         .await
         .unwrap();
-    while connection.exists(lock.key()).unwrap() {
-        tokio::task::yield_now().await;
-    }
+    until_released([&server], [lock.key()]).await;
     let before = calls(&mut connection);
     for _ in 0..CYCLES {
         // Use a new key each time, because a waiter behind a dropped guard might send two requests.
@@ -203,6 +201,7 @@ async fn a_dropped_guard_is_released_with_at_most_one_request() {
     let scripts = spent["evalsha"] + spent.get("eval").copied().unwrap_or_default();
     let learning = 16;
     assert!(scripts <= 2 * CYCLES + checks + learning, "{spent:?}");
+    until_only_fences_are_left(&server).await;
 }
 
 #[tokio::test]
@@ -296,6 +295,7 @@ async fn queries_about_a_locally_held_lock_send_no_request() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn ten_thousand_cycles_leave_only_fence_keys() {
     const KEYS: usize = 20;
     let server = Server::start();
@@ -303,7 +303,10 @@ async fn ten_thousand_cycles_leave_only_fence_keys() {
     let prefix = unique_key();
     let mut tasks = Vec::new();
     for number in 0..KEYS {
-        let lock = locker.mutex(format!("{prefix}:{number}"));
+        let lock = locker
+            .mutex(format!("{prefix}:{number}"))
+            .ttl(10 * DEADLINE);
+        let lock = lock.wait_limit(DEADLINE);
         tasks.push(tokio::spawn(async move {
             for cycle in 0..10_000 / KEYS {
                 let guard = lock.lock().await.unwrap();

@@ -280,7 +280,7 @@ async fn p1_a_release_cancelled_in_flight_does_not_cause_two_holders() {
     let here = Locker::connect(proxy.url()).await.unwrap();
     let there = connect(&server).await;
     let key = unique_key();
-    let lock = here.mutex(&key).ttl(TTL);
+    let lock = here.mutex(&key).ttl(10 * DEADLINE);
     let first = lock.lock().await.unwrap();
     let local = wait_for(&lock);
     tokio::task::yield_now().await;

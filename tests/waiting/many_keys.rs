@@ -67,7 +67,7 @@ async fn assert_wait_limit_covers_all_keys(far: &Locker, near: &Locker) {
     let keys = keys(200);
     // Sequential requests can never be faster than this, so one faster call proves concurrency.
     let one_after_another = DELAY * 200;
-    let lock = far.all(&keys);
+    let lock = far.all(&keys).ttl(10 * DEADLINE);
     let guard = try_faster_than(one_after_another, &lock).await;
     let guard = guard.expect("the lock should be acquired, because all of its keys are free");
     assert!(guard.keys().eq(&keys));

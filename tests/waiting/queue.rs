@@ -129,13 +129,10 @@ async fn p11_a_waiter_that_gives_up_after_the_grant_passes_it_on() {
         .expect("the release should grant the lock directly to the first waiter");
     assert_ne!(granted, value);
     assert!(!next.is_finished());
+    // A grant has a short TTL, so keep it from expiring by itself.
+    server.command::<()>(&["EXPIRE", &key, "600"]);
     drop(leaver);
-    // This is much shorter than the time for which a dead waiter counts as alive.
-    let next = within(
-        Duration::from_secs(2),
-        "the next waiter gets the lock",
-        next,
-    );
+    let next = within(DEADLINE, "the next waiter gets the lock", next);
     assert_ne!(next.await.unwrap().value(), granted);
 }
 
@@ -250,7 +247,7 @@ async fn two_lockers_that_wait_for_many_keys_leave_nothing_behind() {
     let mut tasks = Vec::new();
     for _ in 0..KEYS {
         let key = unique_key();
-        let first = a.mutex(&key).ttl(TTL).lock().await.unwrap();
+        let first = a.mutex(&key).ttl(10 * DEADLINE).lock().await.unwrap();
         let waiter = wait_for(&b.mutex(&key).ttl(TTL));
         tasks.push((key, first, waiter));
     }

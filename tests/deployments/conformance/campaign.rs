@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use redlease::{Campaign, Error, Lock, LostReason, Term};
+use redlease::{Campaign, Error, LostReason, Term};
 use testkit::{DEADLINE, eventually, unique_key};
 use tokio::time::timeout;
 
@@ -15,15 +15,6 @@ use crate::conformance::stores::Backend;
 async fn elected(campaign: &Campaign) -> Term {
     let term = within(DEADLINE, "the campaign is elected", campaign.elected()).await;
     term.unwrap()
-}
-
-async fn until_one_waits(lock: &Lock) {
-    let queued = async {
-        while lock.holders().await.unwrap().waiting == 0 {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    within(DEADLINE, "the waiter is in the queue", queued).await;
 }
 
 #[track_caller]
@@ -93,6 +84,7 @@ pub async fn a_follower_that_resigns_leaves_the_queue(b: Backend) {
     let follower = b.lock(&b.other, &key).ttl(DAY).campaign();
     until_one_waits(&lock).await;
     follower.resign().await.unwrap();
+    until_none_waits(&lock).await;
     leader.resign().await.unwrap();
     assert!(lock.try_lock_for(DEADLINE).await.unwrap().is_some());
 }

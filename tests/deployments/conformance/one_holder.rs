@@ -9,7 +9,8 @@ use testkit::{DEADLINE, eventually, unique_key};
 use tokio::time::timeout;
 
 use crate::common::short_waits::retry_if_unavailable;
-use crate::common::waiters::within;
+use crate::common::waiters::{until_none_waits, until_one_waits, wait_for, within};
+use crate::common::watching::DAY;
 use crate::conformance::stores::Backend;
 
 pub async fn a_guard_excludes_others_until_its_release(b: Backend) {
@@ -52,12 +53,16 @@ pub async fn p13_one_of_several_simultaneous_tries_gets_a_free_lock(b: Backend) 
 }
 
 pub async fn a_dropped_guard_frees_the_key(b: Backend) {
-    let lock = b.lock(&b.one, &unique_key());
-    drop(lock.lock().await.unwrap());
-    let next = timeout(DEADLINE, lock.lock())
-        .await
-        .expect("the released lock should be acquired before the deadline");
-    assert!(next.is_ok());
+    let key = unique_key();
+    // The same locker can pipeline the release with its acquire. The other depends on the watchdog.
+    for locker in [&b.one, &b.one, &b.other] {
+        let lock = b.lock(locker, &key).ttl(DAY);
+        drop(
+            within(DEADLINE, "the lock is free", lock.lock())
+                .await
+                .unwrap(),
+        );
+    }
 }
 
 pub async fn a_waiter_gets_the_lock(b: Backend) {
@@ -269,8 +274,14 @@ pub async fn a_cancelled_wait_leaves_nothing(b: Backend) {
         let cut_short = timeout(Duration::from_millis(20), lock.lock()).await;
         assert!(cut_short.is_err());
     }
-    guard.unlock().await.unwrap();
     let lock = b.lock(&b.other, &key);
+    until_none_waits(&lock).await;
+    // This waiter is sure to have reached the queue.
+    let waiter = wait_for(&lock);
+    until_one_waits(&lock).await;
+    waiter.abort();
+    until_none_waits(&lock).await;
+    guard.unlock().await.unwrap();
     let until = Instant::now() + DEADLINE;
     while lock.holder().await.unwrap().is_some() {
         assert!(

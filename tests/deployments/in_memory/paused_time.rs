@@ -139,7 +139,7 @@ async fn handovers_do_not_advance_the_paused_clock() {
 async fn dropping_the_last_handle_does_not_block_the_paused_runtime() {
     let store = InMemory::new();
     let locker = store.locker();
-    let held = locker.mutex(KEY).lock().await.unwrap();
+    let held = locker.mutex(KEY).ttl(HOUR).lock().await.unwrap();
     let began = std::time::Instant::now();
     drop((held, locker));
     assert!(began.elapsed() < Duration::from_millis(900));

@@ -6,6 +6,7 @@ use std::thread;
 use redlease::{InMemory, LockGuard, LostReason, blocking};
 
 use super::*;
+use crate::common::watching::DAY;
 
 #[tokio::test]
 async fn p1_lockers_on_one_store_exclude_each_other() {
@@ -51,7 +52,7 @@ async fn a_release_goes_to_the_waiter_of_another_locker() {
     let lockers = [store.locker(), store.locker(), store.locker()];
     let [first, second, third] = lockers.each_ref().map(exclusive_locks);
     for ((lock, second), third) in first.into_iter().zip(second).zip(third) {
-        let held = lock.lock().await.unwrap();
+        let held = lock.clone().ttl(DAY).lock().await.unwrap();
         let waiters = [wait_for(&second), wait_for(&third)];
         until_waiting(&lock, 2).await;
         let mut last = held.fencing_token();
@@ -108,7 +109,7 @@ async fn p1_many_lockers_take_turns() {
 async fn a_locker_that_is_closed_frees_its_locks_for_the_others() {
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
-    let held = here.mutex(KEY).lock().await.unwrap();
+    let held = here.mutex(KEY).ttl(DAY).lock().await.unwrap();
     let theirs = there.mutex("other").lock().await.unwrap();
     let waiting = wait_for(&there.mutex(KEY));
     until_waiting(&there.mutex(KEY), 1).await;
