@@ -12,7 +12,7 @@ use testkit::{
 use tokio::runtime;
 use tokio::task::spawn_blocking;
 
-use crate::common::waiters::{connect, done, poll_pending, wait_for};
+use crate::common::waiters::{connect, done, poll_pending, wait_for, within};
 
 /// Long enough that no key expires during a test.
 const TTL: Duration = Duration::from_secs(600);
@@ -103,9 +103,12 @@ async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
     let calls = |command| servers.iter().map(move |server| server.calls(command));
     let on_second_runtime = async {
         // Load the scripts and open the connections.
-        while calls("del").any(|calls| calls < 3) {
-            MUTEX(locker).lock().await.unwrap().unlock().await.unwrap();
-        }
+        let cycles = async {
+            while calls("del").any(|calls| calls < 3) {
+                MUTEX(locker).lock().await.unwrap().unlock().await.unwrap();
+            }
+        };
+        within(DEADLINE, "every server has run a release", cycles).await;
         for_later_connections(Proxy::hold_connection);
         let is_held_up = || proxies.iter().all(|proxy| proxy.waiting() == 1);
         tokio::select! {

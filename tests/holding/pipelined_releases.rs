@@ -130,7 +130,7 @@ async fn no_release_is_sent_more_than_twice() {
     let locker = connect(server.url()).await;
     // A writer's key is never checked, and its releases are not batched.
     let lock = locker.writer(unique_key());
-    let lock = lock.wait_limit(TTL / 2);
+    let lock = lock.wait_limit(DEADLINE);
     hold(&lock).await.unlock().await.unwrap();
     let before = scripts(&server);
     for _ in 0..CYCLES {
@@ -435,7 +435,7 @@ async fn guard_with_remote_waiter(
     other: &Locker,
 ) -> (LockGuard, mpsc::Receiver<LockGuard>) {
     let guard = within(DEADLINE, "the free lock is acquired", hold(lock)).await;
-    let theirs = blocking::Lock::from(other.mutex(lock.key()));
+    let theirs = blocking::Lock::from(other.mutex(lock.key()).wait_limit(DEADLINE));
     let (sender, granted) = mpsc::channel();
     spawn_blocking(move || sender.send(theirs.lock().unwrap().into()));
     until_queued(server, lock.key(), 1).await;
@@ -448,7 +448,7 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_blocked() {
     let server = Server::start();
     let (locker, other) = (connect(server.url()).await, connect(server.url()).await);
     for _ in 0..ROUNDS {
-        let lock = locker.mutex(unique_key()).ttl(10 * DEADLINE);
+        let lock = locker.mutex(unique_key());
         let (guard, granted) = guard_with_remote_waiter(&server, &lock, &other).await;
         drop(guard);
         let mut again = Box::pin(lock.lock());
@@ -471,7 +471,7 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_cancelled_or_not_pol
     let proxy = Proxy::in_front_of(server.port);
     let (locker, other) = (connect(proxy.url()).await, connect(server.url()).await);
     for round in 0..2 * ROUNDS {
-        let lock = locker.mutex(unique_key()).ttl(10 * DEADLINE);
+        let lock = locker.mutex(unique_key());
         let (guard, granted) = guard_with_remote_waiter(&server, &lock, &other).await;
         // Make sure that only the watchdog can release the lock.
         proxy.hold_connection(CALLER);

@@ -117,8 +117,9 @@ async fn p10_a_timeout_that_races_with_a_release_leaks_nothing() {
     let (here, there) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
     let (lock, other) = (here.mutex(&key).ttl(TTL), there.mutex(&key).ttl(TTL));
+    let mut slow = 0;
     for round in 0..rounds() / 4 {
-        let holder = lock.lock().await.unwrap();
+        let holder = next_in_line(wait_for(&lock), round, &mut slow).await;
         let waiter = {
             let other = other.clone();
             tokio::spawn(async move { other.try_lock_for(2 * cancel_delay(round)).await })

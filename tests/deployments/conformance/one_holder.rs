@@ -268,7 +268,7 @@ pub async fn try_lock_for_times_out(b: Backend) {
 
 pub async fn a_cancelled_wait_leaves_nothing(b: Backend) {
     let key = unique_key();
-    let guard = b.lock(&b.one, &key).lock().await.unwrap();
+    let guard = b.lock(&b.one, &key).ttl(DAY).lock().await.unwrap();
     for locker in [&b.one, &b.other] {
         let lock = b.lock(locker, &key);
         let cut_short = timeout(Duration::from_millis(20), lock.lock()).await;

@@ -120,7 +120,7 @@ async fn p10_a_dropped_guard_frees_every_server_before_the_last_handle_is_gone()
 #[tokio::test]
 async fn p10_a_cancelled_acquire_leaves_no_key() {
     let servers = Servers::start(3);
-    let locker = Locker::quorum(servers.urls()).await.unwrap();
+    let locker = warmed_up_locker(&servers).await;
     let key = unique_key();
     for server in &servers.0[1..] {
         server.freeze();
@@ -137,18 +137,14 @@ async fn p10_a_cancelled_acquire_leaves_no_key() {
         server.thaw();
     }
     // The requests sent to the other servers run now: first the acquire, then the release.
-    eventually(
-        "the thawed servers have run the acquire and the release",
-        || servers.0[1..].iter().all(|server| scripts(server) >= 2),
-    )
-    .await;
+    until_voted(&servers.0, &key).await;
     until_released(&servers.0, [&key]).await;
 }
 
 #[tokio::test]
 async fn a_lost_race_leaves_no_key_on_a_frozen_server() {
     let servers = Servers::start(3);
-    let locker = Locker::quorum(servers.urls()).await.unwrap();
+    let locker = warmed_up_locker(&servers).await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
     for server in &servers.0[..2] {
         let () = server.command(&["SET", lock.key(), "another"]);
@@ -156,12 +152,27 @@ async fn a_lost_race_leaves_no_key_on_a_frozen_server() {
     servers.0[2].freeze();
     assert!(lock.try_lock().await.unwrap().is_none());
     servers.0[2].thaw();
-    eventually(
-        "the thawed server has run the acquire and the release",
-        || scripts(&servers.0[2]) >= 2,
-    )
-    .await;
+    until_voted(&servers.0[2..], lock.key()).await;
     until_released([&servers.0[2]], [lock.key()]).await;
+}
+
+/// Returns a locker whose acquire script is loaded on every server. Otherwise, a frozen server would
+/// reply with `NOSCRIPT` and never set the key.
+async fn warmed_up_locker(servers: &Servers) -> Locker {
+    let locker = Locker::quorum(servers.urls()).await.unwrap();
+    let guard = locker.mutex(unique_key()).lock().await.unwrap();
+    until_voted(&servers.0, guard.key()).await;
+    guard.unlock().await.unwrap();
+    locker
+}
+
+/// Waits until each server has granted `key`, which leaves a fencing counter even after a release.
+async fn until_voted(servers: &[Server], key: &str) {
+    let counter = format!("{{{key}}}:fence");
+    eventually("every server has run the acquire", || {
+        servers.iter().all(|server| server.exists(&counter))
+    })
+    .await;
 }
 
 #[tokio::test]
