@@ -505,7 +505,8 @@ fn the_guide_names_a_compatible_exporter_version() {
     };
     let exporter = version("metrics-exporter-prometheus");
     let line = format!(
-        "\nmetrics-exporter-prometheus = \"{exporter}\" # for metrics {}\n",
+        "\nmetrics-exporter-prometheus = {{ version = \"{exporter}\", default-features = false }} \
+         # for metrics {}\n",
         version("metrics")
     );
     assert!(CHAPTER.contains(&line), "{line}");
