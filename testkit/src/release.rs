@@ -29,7 +29,7 @@ pub fn until_released_blocking<'a>(
 }
 
 /// Like [`until_released`], but for all keys of a server for which `filter` returns `true`.
-pub async fn until_all_released(server: &Server, filter: impl Fn(&str) -> bool) {
+pub async fn until_all_released(server: &Server, filter: impl Fn(&str) -> bool + Send + Sync) {
     let mut expiries = Expiries::default();
     eventually("all locks are released", || {
         let mut keys: Vec<String> = server.command(&["KEYS", "*"]);

@@ -252,7 +252,7 @@ impl Target {
     /// Collects the keys that `find` returns for each independent server or current master.
     pub async fn keys_on_masters(
         &self,
-        find: impl Fn(&testkit::Server) -> redis::RedisResult<Vec<String>>,
+        find: impl Fn(&testkit::Server) -> redis::RedisResult<Vec<String>> + Send + Sync,
     ) -> redis::RedisResult<Vec<String>> {
         let mut keys = Vec::new();
         for node in &self.nodes {
