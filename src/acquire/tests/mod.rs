@@ -20,9 +20,8 @@ use crate::watchdog::{CoreHandle, Settings};
 const TIMEOUT: Duration = Duration::from_secs(1);
 const OUTAGE_LIMIT: Duration = Duration::from_secs(5);
 
-/// Creates a separate locker on the store, to simulate another process.
-fn process(store: &Arc<Faulty>, clock: Clock) -> CoreHandle {
-    let settings = Settings {
+fn settings() -> Settings {
+    Settings {
         owner: Owner::of_this_process(),
         prefix: String::new(),
         command_timeout: TIMEOUT,
@@ -32,10 +31,14 @@ fn process(store: &Arc<Faulty>, clock: Clock) -> CoreHandle {
         address_map: None,
         counter_ttl: COUNTER_TTL,
         options: Options::default(),
-    };
+    }
+}
+
+/// Creates a separate locker on the store, to simulate another process.
+fn process(store: &Arc<Faulty>, clock: Clock) -> CoreHandle {
     let table = Arc::new(LockTable::new(clock.clone()));
     let backend: Arc<dyn Backend> = store.clone();
-    CoreHandle(LockerCore::start(backend, table, clock, settings).unwrap())
+    CoreHandle(LockerCore::start(backend, table, clock, settings()).unwrap())
 }
 
 struct Fixture {

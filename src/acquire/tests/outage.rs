@@ -18,6 +18,39 @@ async fn p13_faults_are_retried() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn p13_a_long_backlog_of_releases_that_get_replies_is_not_an_outage() {
+    let clock = Clock::paused_or_system();
+    let store = Faulty::new(clock.clone());
+    let table = Arc::new(LockTable::new(clock.clone()));
+    // The watchdog has to see the paused clock too.
+    let runtime = tokio::runtime::Handle::current();
+    let core = LockerCore::start_on(&runtime, store.clone(), table, clock, settings());
+    let outage_limit = Duration::from_millis(150);
+    let options = Options {
+        outage_limit,
+        ..Options::default()
+    };
+    let options = options.check(None, Kind::Mutex).unwrap();
+    let lock = async |name: String| {
+        let key = Arc::new(Key::new("", name));
+        acquire(&core, &key, &options, Wait::Unbounded).await
+    };
+    let mut guards = Vec::new();
+    for number in 0..8_000 {
+        guards.push(lock(number.to_string()).await.unwrap());
+    }
+    store.always(Some(InjectedFault::Lag(Duration::from_millis(40))));
+    drop(guards);
+
+    let began = Instant::now();
+    assert!(lock("k".to_owned()).await.unwrap().is_some());
+    assert!(
+        began.elapsed() > outage_limit,
+        "the backlog should outlast the outage limit"
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn p13_a_dead_store_is_unavailable_after_the_outage_limit() {
     for fault in [InjectedFault::Fail, InjectedFault::Hang] {
         for wait in [Wait::TryOnce, Wait::Unbounded] {

@@ -93,6 +93,13 @@ mod tests {
     }
 
     #[test]
+    fn a_wait_gets_half_of_a_short_margin() {
+        // With this TTL, the key expires 42 ms after the loss.
+        let losses = after(&[(0, Duration::from_secs(4))]);
+        assert_eq!(end_of_wait(&losses, at(0)), at(21));
+    }
+
+    #[test]
     fn a_wait_ends_before_the_key_expires_with_short_and_long_ttls() {
         for (seconds, start, key_expires) in [(1, 0, 12), (2, 0, 22), (30, 0, 302), (30, 250, 302)]
         {

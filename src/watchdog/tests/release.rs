@@ -170,6 +170,21 @@ async fn a_release_that_waits_for_a_reply_succeeds_if_the_locker_is_closed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_release_succeeds_if_close_frees_the_key_during_its_keep_request() {
+    let f = Fixture::new();
+    let (lock, _waiter) = (f.hold("k").await, f.user("k"));
+    sleep(FIRST_CHECK / 2).await;
+    f.store.next([InjectedFault::Lag(TICK)]);
+    let mut release = std::pin::pin!(lock.release());
+    let mut context = Context::from_waker(Waker::noop());
+    assert!(release.as_mut().poll(&mut context).is_pending());
+    f.core.close();
+    f.core.releases.wait_async().await;
+    assert_eq!(f.holder(&key_of("k")).await, None);
+    release.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lease_that_ends_after_its_release_began_is_not_lost() {
     for is_closed in [false, true] {
         let f = Fixture::new();
