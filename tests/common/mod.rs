@@ -3,6 +3,7 @@
 #![allow(dead_code, unreachable_pub, reason = "each test program uses its part")]
 
 pub mod child;
+pub mod descriptors;
 pub mod logs;
 pub mod lua;
 pub mod rules;

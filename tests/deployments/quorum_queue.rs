@@ -8,9 +8,11 @@ use testkit::{DEADLINE, Servers, eventually, unique_key, until_released};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::common::descriptors::reserve_descriptors;
 use crate::common::waiters::poll_pending;
 
 /// Long enough that nothing expires during a test.
+const TEN_WAITERS_DESCRIPTORS: usize = 120;
 const TTL: Duration = Duration::from_secs(600);
 /// The TTL for a waiter that dies or is forgotten. A waiter's lifetime is the lock's TTL, clamped
 /// to between half a second and three seconds.
@@ -125,6 +127,7 @@ async fn until_cleaned_up(servers: &Servers, lock: &Lock) {
 /// acquire in order by chance.
 #[tokio::test]
 async fn waiters_of_ten_processes_acquire_in_fifo_order() {
+    let _descriptors = reserve_descriptors(TEN_WAITERS_DESCRIPTORS).await;
     let servers = Servers::start(5);
     let mut rounds = Vec::new();
     for _ in 0..5 {
@@ -172,6 +175,7 @@ async fn the_queue_server_does_not_depend_on_the_order_of_the_urls() {
 
 #[tokio::test]
 async fn p11_all_waiters_acquire_after_the_queue_server_freezes() {
+    let _descriptors = reserve_descriptors(TEN_WAITERS_DESCRIPTORS).await;
     let servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
     let (_waiters, done) = queue_ten_waiters(&servers, &lock).await;
@@ -187,6 +191,7 @@ async fn p11_all_waiters_acquire_after_the_queue_server_freezes() {
 
 #[tokio::test]
 async fn p11_all_waiters_acquire_after_the_queue_server_is_killed() {
+    let _descriptors = reserve_descriptors(TEN_WAITERS_DESCRIPTORS).await;
     let mut servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
     let (_waiters, done) = queue_ten_waiters(&servers, &lock).await;
@@ -200,6 +205,7 @@ async fn p11_all_waiters_acquire_after_the_queue_server_is_killed() {
 
 #[tokio::test]
 async fn p11_all_waiters_acquire_after_the_queue_server_restarts_empty() {
+    let _descriptors = reserve_descriptors(TEN_WAITERS_DESCRIPTORS).await;
     let mut servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
     let (_waiters, done) = queue_ten_waiters(&servers, &lock).await;
@@ -246,6 +252,7 @@ async fn p13_waiters_fail_with_unavailable_without_a_majority() {
 /// This happens when the server was down for a while and restarts with its data.
 #[tokio::test]
 async fn p11_a_stale_key_on_the_queue_server_does_not_block_waiters() {
+    let _descriptors = reserve_descriptors(TEN_WAITERS_DESCRIPTORS).await;
     let servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
     let (_waiters, done) = queue_ten_waiters(&servers, &lock).await;
@@ -293,6 +300,7 @@ async fn p11_a_dead_waiter_is_skipped() {
 
 #[tokio::test]
 async fn p10_a_waiter_that_gives_up_leaves_nothing_and_passes_its_turn_on() {
+    let _descriptors = reserve_descriptors(TEN_WAITERS_DESCRIPTORS).await;
     let servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
     let (waiters, done) = queue_ten_waiters(&servers, &lock).await;

@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key, until_released};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::SemaphorePermit;
 use tokio::task::JoinSet;
+
+use crate::common::descriptors::reserve_descriptors;
 
 const ROUNDS: usize = 10;
 const ONE_WAY: Duration = Duration::from_millis(10);
@@ -43,12 +45,11 @@ impl Host {
     }
 }
 
-/// Starts `count` servers, and reserves the links for as many hosts. A link uses about eight file
-/// descriptors, so running all of these tests concurrently would exceed the usual limit of 1,024.
+/// Starts `count` servers, and reserves the file descriptors for as many hosts. Each link between a
+/// host and a server uses about eight.
 async fn start(count: usize) -> (SemaphorePermit<'static>, Servers) {
-    static LINKS: Semaphore = Semaphore::const_new(54);
-    let links = LINKS.acquire_many((count * count) as u32).await.unwrap();
-    (links, Servers::start(count))
+    let descriptors = reserve_descriptors(8 * count * count).await;
+    (descriptors, Servers::start(count))
 }
 
 /// Returns one host next to each server.
@@ -85,20 +86,20 @@ async fn assert_one_winner(hosts: &[Host]) {
 
 #[tokio::test]
 async fn p13_one_try_wins_on_three_servers() {
-    let (_links, servers) = start(3).await;
+    let (_descriptors, servers) = start(3).await;
     assert_one_winner(&hosts(&servers).await).await;
 }
 
 #[tokio::test]
 async fn p13_one_try_wins_on_five_servers() {
-    let (_links, servers) = start(5).await;
+    let (_descriptors, servers) = start(5).await;
     assert_one_winner(&hosts(&servers).await).await;
 }
 
 #[tokio::test]
 async fn p13_one_try_wins_while_a_server_is_down() {
     for count in [3, 5] {
-        let (_links, mut servers) = start(count).await;
+        let (_descriptors, mut servers) = start(count).await;
         let hosts = hosts(&servers).await;
         servers.0[0].kill();
         assert_one_winner(&hosts).await;
@@ -107,7 +108,7 @@ async fn p13_one_try_wins_while_a_server_is_down() {
 
 #[tokio::test]
 async fn p13_one_try_wins_while_a_server_is_silent() {
-    let (_links, servers) = start(3).await;
+    let (_descriptors, servers) = start(3).await;
     let hosts = hosts(&servers).await;
     servers.0[0].freeze();
     assert_one_winner(&hosts).await;
@@ -115,7 +116,7 @@ async fn p13_one_try_wins_while_a_server_is_silent() {
 
 #[tokio::test]
 async fn p13_one_try_wins_while_a_server_has_a_stale_key() {
-    let (_links, servers) = start(3).await;
+    let (_descriptors, servers) = start(3).await;
     let hosts = hosts(&servers).await;
     let earlier = hosts[0].locker.mutex(unique_key()).lock().await.unwrap();
     for value in [earlier.value(), "the value of another library"] {
@@ -130,7 +131,7 @@ async fn p13_one_try_wins_while_a_server_has_a_stale_key() {
 
 #[tokio::test]
 async fn p13_one_caller_wins_with_a_wait_limit_of_zero() {
-    let (_links, servers) = start(3).await;
+    let (_descriptors, servers) = start(3).await;
     let hosts = hosts(&servers).await;
     let acquire = async |lock: Lock| match lock.wait_limit(Duration::ZERO).lock().await {
         Err(Error::Taken { .. }) => None,
@@ -145,7 +146,7 @@ async fn p13_one_caller_wins_with_a_wait_limit_of_zero() {
 /// The limits expire during the first attempt, while its votes are released, and in the queue.
 #[tokio::test]
 async fn p13_one_caller_wins_with_a_short_limit() {
-    let (_links, mut servers) = start(3).await;
+    let (_descriptors, mut servers) = start(3).await;
     let hosts = hosts(&servers).await;
     for is_one_down in [false, true] {
         if is_one_down {
@@ -174,7 +175,7 @@ async fn p13_one_caller_wins_with_a_short_limit() {
 
 #[tokio::test]
 async fn p10_the_losers_of_a_split_vote_leave_no_key() {
-    let (_links, servers) = start(3).await;
+    let (_descriptors, servers) = start(3).await;
     let hosts = hosts(&servers).await;
     let key = unique_key();
     for guard in race(&hosts, &key, try_lock).await {
@@ -185,7 +186,7 @@ async fn p10_the_losers_of_a_split_vote_leave_no_key() {
 
 #[tokio::test]
 async fn a_held_lock_is_refused_with_one_request_to_each_server() {
-    let (_links, servers) = start(3).await;
+    let (_descriptors, servers) = start(3).await;
     let hosts = hosts(&servers).await;
     let key = unique_key();
     let holder = hosts[0].locker.mutex(&key).ttl(DAY);
@@ -243,7 +244,7 @@ async fn assert_yields(host: &Host, servers: &Servers, key: &str, waiter: Waiter
 #[tokio::test]
 async fn p13_a_try_does_not_wait_for_a_later_waiter_while_a_server_is_down() {
     for waiter in Waiter::ALL {
-        let (_links, mut servers) = start(3).await;
+        let (_descriptors, mut servers) = start(3).await;
         let (waiting, trying) = (
             Host::patient(&servers, 0).await,
             Host::patient(&servers, 2).await,
@@ -272,7 +273,7 @@ async fn p13_a_try_does_not_wait_for_a_later_waiter_while_a_server_is_down() {
 #[tokio::test]
 async fn p13_a_poller_whose_clock_is_behind_does_not_block_a_repair() {
     for waiter in Waiter::ALL {
-        let (_links, mut servers) = start(3).await;
+        let (_descriptors, mut servers) = start(3).await;
         let (holding, polling) = (
             Host::patient(&servers, 0).await,
             Host::patient(&servers, 2).await,
@@ -305,7 +306,7 @@ async fn p13_a_poller_whose_clock_is_behind_does_not_block_a_repair() {
 async fn a_try_that_yields_releases_its_votes_and_then_pauses() {
     // Long enough that a busy machine cannot be mistaken for the pause.
     const SLOW: Duration = Duration::from_millis(150);
-    let (_links, servers) = start(3).await;
+    let (_descriptors, servers) = start(3).await;
     let links = servers.links_from(0, SLOW);
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.quorum(links.iter().map(Proxy::url)).await.unwrap();
@@ -328,7 +329,7 @@ async fn a_try_that_yields_releases_its_votes_and_then_pauses() {
 
 #[tokio::test]
 async fn p2_a_vote_that_force_release_deleted_does_not_count() {
-    let (_links, servers) = start(3).await;
+    let (_descriptors, servers) = start(3).await;
     let (trying, other) = (
         Host::patient(&servers, 0).await,
         Host::patient(&servers, 0).await,
