@@ -107,6 +107,12 @@ async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
             until_released([server], &keys).await;
         }
         for is_dropped in [false, true] {
+            // An acquire right after a drop may pipeline a release that the watchdog has already sent.
+            let lock = if is_dropped {
+                lock.clone().handover_for(Duration::ZERO)
+            } else {
+                lock.clone()
+            };
             let (before, mut slow_cycles) = (scripts(server), 0);
             for _ in 0..CYCLES {
                 let began = Instant::now();

@@ -9,7 +9,7 @@ use redlease::{Lock, LostReason};
 use testkit::{Cluster, DEADLINE, Server, eventually, key_in, slot_of, until_released};
 
 use super::{Pair, assert_unconfirmed, builder, each_kind, impatient};
-use crate::common::waiters::{done, poll_pending, wait_for, within};
+use crate::common::waiters::{done, poll_pending, until_renewed, wait_for, within};
 
 async fn until_more_waits(master: &Server, count: u64) {
     let before = master.calls("wait");
@@ -31,8 +31,8 @@ async fn p13_a_short_shortfall_loses_no_lock_and_only_delays_an_acquire() {
     let _guard = done(waiter).await;
     for guard in guards {
         let guard = guard.unwrap();
-        let before = guard.remaining();
-        eventually("the lease is renewed", || guard.remaining() > before).await;
+        // The margin of P3 is minutes with this TTL, so compare with the lease itself.
+        until_renewed([&guard], guard.remaining() + Duration::from_millis(50)).await;
         guard.unlock().await.unwrap();
     }
 }
