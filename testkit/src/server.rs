@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Instant;
 
+use redis::{IntoConnectionInfo, RedisConnectionInfo};
 use tempfile::TempDir;
 
 use crate::launch::{ATTEMPTS, Launch, Port, SOCKET, second_port, wait_until_up};
@@ -113,7 +114,13 @@ impl Server {
     ///
     /// Fails if the server does not accept the connection within [`DEADLINE`].
     pub fn connect(&self) -> redis::RedisResult<redis::Connection> {
-        let client = redis::Client::open(self.url())?;
+        // Tests poll over new connections, so spare them the two `CLIENT SETINFO` commands.
+        let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
+        let info = self
+            .url()
+            .into_connection_info()?
+            .set_redis_settings(settings);
+        let client = redis::Client::open(info)?;
         let connection = client.get_connection_with_timeout(DEADLINE)?;
         connection.set_read_timeout(Some(DEADLINE))?;
         Ok(connection)

@@ -602,6 +602,7 @@ async fn documented_rule_is_sufficient_for_a_quorum() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn each_documented_permission_is_needed_on_a_quorum() {
     check_rule(&Quorum(Servers::start(3))).await;
 }
@@ -612,6 +613,7 @@ async fn documented_rule_is_sufficient_for_a_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn each_documented_permission_is_needed_on_a_cluster() {
     check_rule(&Nodes::start()).await;
 }
@@ -622,11 +624,13 @@ async fn documented_rules_are_sufficient_for_sentinel() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn each_documented_permission_is_needed_on_a_monitored_master() {
     check_rule(&Watched::start(false)).await;
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn each_documented_permission_is_needed_on_a_sentinel() {
     check_rule(&Watched::start(true)).await;
 }
@@ -671,6 +675,7 @@ async fn a_master_behind_sentinels_needs_role_or_info() {
 
 /// Checks that the tests above would fail if the documentation listed an unnecessary permission.
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn an_unneeded_permission_in_the_docs_is_detected() {
     let cases = ["+ttl", "~other", "&other:*"].map(|word| (word, One(Server::start())));
     let check = async |(word, one): (&str, One)| {

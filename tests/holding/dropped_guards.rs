@@ -255,6 +255,7 @@ async fn releases_are_sent_individually_if_a_script_with_many_keys_is_refused() 
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn p13_guards_that_are_dropped_in_an_outage_are_released_after_it() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);

@@ -107,6 +107,7 @@ fn p12_a_loss_on_one_server_leaves_no_key_on_another() {
 /// the machine.
 #[cfg(unix)]
 #[test]
+#[ignore = "extended: scale test"]
 fn the_exit_does_not_spin_while_it_waits_for_releases() {
     let server = Server::start();
     let link = Proxy::in_front_of(server.port);

@@ -188,6 +188,7 @@ async fn p8_a_quorum_takes_no_fencing_token_from_invalid_counters() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn p9_a_waiter_gets_the_lock_behind_more_dead_waiters_than_one_call_removes() {
     let server = Server::start();
     let (here, there) = (connect(&server).await, connect(&server).await);

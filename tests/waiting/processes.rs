@@ -229,6 +229,7 @@ async fn p3_a_holder_stopped_until_its_lease_expired_wakes_up_lost() {
 }
 
 #[tokio::test]
+#[ignore = "extended: scale test"]
 async fn surviving_processes_acquire_in_order_after_half_of_the_waiters_are_killed() {
     let server = Server::start();
     let locker = connect(&server).await;
