@@ -90,40 +90,31 @@ fn stores() -> impl Iterator<Item = (Store, [String; 3])> {
 async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
     const CYCLES: u64 = 50;
     let (server, cluster) = (Server::start(), Cluster::three_masters());
-    let in_one_slot: [String; 8] = keys::<8>().map(|key| format!("{{tag}}{key}"));
-    let at = &cluster.nodes[cluster.master_of("{tag}")];
-    for (locker, keys, server) in [
-        (connect(&server).await, keys::<8>(), &server),
-        (
-            Locker::cluster(cluster.urls()).await.unwrap(),
-            in_one_slot,
-            at,
-        ),
+    let node = &cluster.nodes[cluster.master_of("{tag}")];
+    let on_cluster = Locker::cluster(cluster.urls()).await.unwrap();
+    for (locker, prefix, server) in [
+        (connect(&server).await, "", &server),
+        (on_cluster, "{tag}", node),
     ] {
-        let lock = locker.all(&keys).ttl(TTL);
-        for _ in 0..3 {
-            lock.lock().await.unwrap().unlock().await.unwrap();
-            drop(lock.lock().await.unwrap());
-            until_released([server], &keys).await;
-        }
-        for is_dropped in [false, true] {
-            // An acquire right after a drop may pipeline a release that the watchdog has already sent.
-            let lock = if is_dropped {
-                lock.clone().handover_for(Duration::ZERO)
+        let cycle = async |is_dropped: bool| {
+            // Reusing the keys would contend with a release whose reply has not arrived yet.
+            let keys = keys::<8>().map(|key| format!("{prefix}{key}"));
+            let guard = locker.all(&keys).ttl(TTL).lock().await.unwrap();
+            assert_eq!(guard.keys().len(), 8);
+            if is_dropped {
+                drop(guard);
             } else {
-                lock.clone()
-            };
+                guard.unlock().await.unwrap();
+            }
+            until_released([server], &keys).await;
+        };
+        for is_dropped in [false, true] {
+            // Load the scripts.
+            cycle(is_dropped).await;
             let (before, mut slow_cycles) = (scripts(server), 0);
             for _ in 0..CYCLES {
                 let began = Instant::now();
-                let guard = lock.lock().await.unwrap();
-                assert_eq!(guard.keys().len(), 8);
-                if is_dropped {
-                    drop(guard);
-                } else {
-                    guard.unlock().await.unwrap();
-                }
-                until_released([server], &keys).await;
+                cycle(is_dropped).await;
                 // If a slow machine stretches a cycle beyond 50 ms, the lease is renewed once.
                 slow_cycles += u64::from(began.elapsed() >= Duration::from_millis(50));
             }
@@ -135,7 +126,7 @@ async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
             );
         }
         until_all_released(server, |key| !key.contains("fence")).await;
-        assert_eq!(server.command::<u64>(&["DBSIZE"]), 8);
+        assert_eq!(server.command::<u64>(&["DBSIZE"]), 8 * 2 * (CYCLES + 1));
     }
 }
 
