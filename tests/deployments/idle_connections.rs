@@ -144,6 +144,7 @@ async fn p10_an_acquire_that_arrives_after_its_connection_was_replaced_is_undone
 
 /// A replaced connection would be closed, so its subscription would disappear from the server.
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_an_idle_connection_is_kept_if_the_server_is_slow_on_all_connections() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);

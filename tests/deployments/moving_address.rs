@@ -62,6 +62,7 @@ async fn p13_leases_move_to_the_new_master_when_the_old_one_returns_noreplicas()
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn a_master_without_replicas_gets_few_new_connections() {
     let master = Server::with(&["--hz", "100"]);
     let address = Proxy::in_front_of(master.port);

@@ -144,6 +144,7 @@ async fn a_campaign_outlasts_sentinels_that_do_not_know_the_master() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn a_candidate_that_lacks_replicas_leaves_the_lock_to_one_that_does_not() {
     // With this `hz`, `WAIT` times out promptly.
     let mut servers = Replicated::with(2, Launch::with(&["--hz", "100"])).servers;

@@ -97,6 +97,7 @@ async fn p13_one_try_wins_on_five_servers() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_one_try_wins_while_a_server_is_down() {
     for count in [3, 5] {
         let (_descriptors, mut servers) = start(count).await;

@@ -335,6 +335,7 @@ fn child() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p9_another_process_renews_an_adopted_lease_until_it_is_killed() {
     let server = Server::start();
     let ttl = Duration::from_secs(3);

@@ -16,6 +16,7 @@ use tokio::sync::Mutex;
 static MANY_LOCKERS: Mutex<()> = Mutex::const_new(());
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn reconnects_back_off_if_a_cluster_node_closes_immediately() {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let url = format!("redis://{}/", listener.local_addr().unwrap());

@@ -283,6 +283,7 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_is_sile
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_a_renewal_goes_over_the_callers_connection_after_a_timeout_on_it() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
@@ -322,6 +323,7 @@ async fn p13_a_renewal_goes_over_the_callers_connection_after_a_timeout_on_it() 
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_a_lease_survives_a_connection_attempt_that_hangs() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
@@ -528,6 +530,7 @@ async fn a_user_without_permission_to_ping_can_lock() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn reconnects_back_off_if_a_quorum_server_becomes_a_replica() {
     let servers: Vec<Server> = (0..3).map(|_| Server::start()).collect();
     let urls: Vec<String> = servers.iter().map(Server::url).collect();

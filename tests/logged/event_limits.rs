@@ -78,6 +78,7 @@ async fn leases_lost_in_an_outage_are_logged_as_one_warning_and_a_count() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn an_unconfirmed_release_is_logged_once() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);

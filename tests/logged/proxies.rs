@@ -134,6 +134,7 @@ async fn p13_leases_and_waiters_survive_a_firewall_that_silently_drops_connectio
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p13_locks_work_behind_a_proxy_that_rejects_hello_with_a_custom_error() {
     let server = Server::start();
     let check = async |words: &'static str| {

@@ -61,6 +61,7 @@ async fn p13_the_next_attempt_does_not_find_the_lock_taken_by_the_unconfirmed_on
 
 /// Since Redis 7.2, `WAIT` returns immediately on a connection that has not written anything.
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p14_an_acquire_that_finds_its_own_value_on_a_new_connection_is_not_confirmed() {
     // Each kind of lock has its own master, because one lock's write would cover the others.
     let pairs = [(); 5].map(|()| Pair::start());
@@ -162,6 +163,7 @@ async fn p14_unconfirmed_leases_expire_although_the_master_renews_them() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
 async fn p14_a_grant_from_a_process_without_the_option_waits_for_replicas() {
     let pair = Pair::start();
     let other = pair.plain_locker().await;
