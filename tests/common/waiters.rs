@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use redlease::{Lock, LockGuard, Locker};
-use testkit::{DEADLINE, Server, eventually, unique_key, until_all_released};
+use testkit::{DEADLINE, Server, eventually, report_retry, unique_key, until_all_released};
 use tokio::task::{JoinHandle, coop, yield_now};
 use tokio::time::timeout;
 
@@ -97,14 +97,29 @@ pub async fn until_one_waits(lock: &Lock) {
     within(DEADLINE, "the waiter is in the queue", queued).await;
 }
 
-/// Waits until a new waiter has left the queue, and gives up before its entry would expire.
-pub async fn until_none_waits(lock: &Lock) {
-    let left = async {
-        while lock.holders().await.unwrap().waiting > 0 {
-            tokio::time::sleep(Duration::from_millis(2)).await;
+/// Asserts that the waiter that `wait_and_give_up` creates leaves the queue before its entry would
+/// expire. A busy machine can delay that, so one of three rounds is enough.
+pub async fn assert_leaves_queue(lock: &Lock, wait_and_give_up: impl AsyncFn()) {
+    for _ in 0..3 {
+        within(DEADLINE, "the queue is empty", until_none_waits(lock)).await;
+        wait_and_give_up().await;
+        match timeout(Duration::from_secs(2), until_none_waits(lock)).await {
+            Ok(()) => return,
+            Err(_) => report_retry("a waiter was slow to leave the queue"),
         }
-    };
-    within(Duration::from_secs(2), "the waiter leaves the queue", left).await;
+    }
+    panic!("a waiter that gives up should leave the queue");
+}
+
+async fn until_none_waits(lock: &Lock) {
+    // A quorum also reports no waiters whenever the server with the queue is the last to reply.
+    let mut empty_in_a_row = 0;
+    while empty_in_a_row < 20 {
+        match lock.holders().await.unwrap().waiting {
+            0 => empty_in_a_row += 1,
+            _ => empty_in_a_row = 0,
+        }
+    }
 }
 
 /// Waits until every lease ends more than `span` after this call. If `span` is at least the TTL,

@@ -12,11 +12,11 @@ use crate::common::descriptors::reserve_descriptors;
 use crate::common::waiters::poll_pending;
 
 /// Long enough that nothing expires during a test.
-const TEN_WAITERS_DESCRIPTORS: usize = 120;
 const TTL: Duration = Duration::from_secs(600);
 /// The TTL for a waiter that dies or is forgotten. A waiter's lifetime is the lock's TTL, clamped
 /// to between half a second and three seconds.
 const SHORT: Duration = Duration::from_secs(2);
+const TEN_WAITERS_DESCRIPTORS: usize = 120;
 
 async fn locker(urls: &[String]) -> Locker {
     let builder = Locker::builder().flush_timeout(Duration::ZERO);

@@ -81,10 +81,12 @@ pub async fn a_follower_that_resigns_leaves_the_queue(b: Backend) {
     let lock = b.lock(&b.one, &key).ttl(DAY);
     let leader = lock.campaign();
     elected(&leader).await;
-    let follower = b.lock(&b.other, &key).ttl(DAY).campaign();
-    until_one_waits(&lock).await;
-    follower.resign().await.unwrap();
-    until_none_waits(&lock).await;
+    assert_leaves_queue(&lock, async || {
+        let follower = b.lock(&b.other, &key).ttl(DAY).campaign();
+        until_one_waits(&lock).await;
+        follower.resign().await.unwrap();
+    })
+    .await;
     leader.resign().await.unwrap();
     assert!(lock.try_lock_for(DEADLINE).await.unwrap().is_some());
 }

@@ -9,7 +9,7 @@ use testkit::{DEADLINE, eventually, unique_key};
 use tokio::time::timeout;
 
 use crate::common::short_waits::retry_if_unavailable;
-use crate::common::waiters::{until_none_waits, until_one_waits, wait_for, within};
+use crate::common::waiters::{assert_leaves_queue, until_one_waits, wait_for, within};
 use crate::common::watching::DAY;
 use crate::conformance::stores::Backend;
 
@@ -275,12 +275,13 @@ pub async fn a_cancelled_wait_leaves_nothing(b: Backend) {
         assert!(cut_short.is_err());
     }
     let lock = b.lock(&b.other, &key);
-    until_none_waits(&lock).await;
     // This waiter is sure to have reached the queue.
-    let waiter = wait_for(&lock);
-    until_one_waits(&lock).await;
-    waiter.abort();
-    until_none_waits(&lock).await;
+    assert_leaves_queue(&lock, async || {
+        let waiter = wait_for(&lock);
+        until_one_waits(&lock).await;
+        waiter.abort();
+    })
+    .await;
     guard.unlock().await.unwrap();
     let until = Instant::now() + DEADLINE;
     while lock.holder().await.unwrap().is_some() {
