@@ -158,7 +158,6 @@ async fn p13_a_demotion_during_a_wait_is_retried() {
 }
 
 #[tokio::test]
-#[ignore = "extended: long real-time wait"]
 async fn p14_a_cluster_sends_wait_to_the_master_that_ran_the_script_only() {
     let cluster = Cluster::start();
     let builder = builder().renew_every(Duration::from_millis(100));
