@@ -609,7 +609,8 @@ async fn p13_a_waiter_behind_a_multi_key_acquire_fails_at_its_own_outage_limit()
     let second = locker.mutex(&keys[1]).outage_limit(limit);
     server.freeze();
     let began = Instant::now();
-    let (first, behind) = tokio::join!(all.lock(), second.lock());
+    let calls = async { tokio::join!(all.lock(), second.lock()) };
+    let (first, behind) = within(DEADLINE, "both calls fail", calls).await;
     let took = began.elapsed();
     server.thaw();
     assert!(matches!(first, Err(Error::Unavailable { .. })), "{first:?}");
