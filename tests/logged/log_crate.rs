@@ -61,8 +61,10 @@ async fn child() {
     log::set_boxed_logger(Box::new(Observed(logger))).unwrap();
 
     let builder = || Locker::builder().command_timeout(DEADLINE);
-    let lock = builder().connect(&url).await.unwrap().mutex(&key);
-    let guard = lock.lock().await.unwrap();
+    let locker = builder().connect(&url).await.unwrap();
+    let lock = locker.mutex(&key);
+    // Only one call may wait for `key`, because any wait of 50 ms can cause a lookup.
+    let guard = lock.try_lock().await.unwrap().unwrap();
     let other = builder().connect(&url).await.unwrap();
     assert!(other.mutex(&key).try_lock().await.unwrap().is_none());
     // The outcome is ignored, because the last request of a wait can time out on a busy machine.
@@ -76,7 +78,8 @@ async fn child() {
     lock.force_release().await.unwrap();
     timeout(DEADLINE, guard.lost().cancelled()).await.unwrap();
     drop(guard);
-    lock.lock().await.unwrap().unlock().await.unwrap();
+    let free = locker.mutex(format!("{key}:free"));
+    free.lock().await.unwrap().unlock().await.unwrap();
 
     let expected = events.split_whitespace().collect();
     eventually("the expected events are logged", || {
