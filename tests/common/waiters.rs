@@ -117,7 +117,11 @@ async fn until_none_waits(lock: &Lock) {
     while empty_in_a_row < 20 {
         match lock.holders().await.unwrap().waiting {
             0 => empty_in_a_row += 1,
-            _ => empty_in_a_row = 0,
+            _ => {
+                empty_in_a_row = 0;
+                // The in-memory store never yields, so the waiter could not run without this.
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
         }
     }
 }
