@@ -269,12 +269,16 @@ pub async fn try_lock_for_times_out(b: Backend) {
 pub async fn a_cancelled_wait_leaves_nothing(b: Backend) {
     let key = unique_key();
     let guard = b.lock(&b.one, &key).ttl(DAY).lock().await.unwrap();
-    for locker in [&b.one, &b.other] {
-        let lock = b.lock(locker, &key);
-        let cut_short = timeout(Duration::from_millis(20), lock.lock()).await;
-        assert!(cut_short.is_err());
-    }
     let lock = b.lock(&b.other, &key);
+    // These waiters may be cancelled while their first request is in flight.
+    assert_leaves_queue(&lock, async || {
+        for locker in [&b.one, &b.other] {
+            let lock = b.lock(locker, &key);
+            let cut_short = timeout(Duration::from_millis(20), lock.lock()).await;
+            assert!(cut_short.is_err());
+        }
+    })
+    .await;
     // This waiter is sure to have reached the queue.
     assert_leaves_queue(&lock, async || {
         let waiter = wait_for(&lock);
