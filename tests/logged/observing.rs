@@ -250,6 +250,23 @@ async fn no_line_has_a_field_twice_and_all_have_one_target() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wait_is_only_logged_after_50_ms() {
+    logs::capture();
+    let store = InMemory::new();
+    let (here, there) = (store.locker(), store.locker());
+    let (short, long) = (unique_key(), unique_key());
+    for (key, millis) in [(&short, 45), (&long, 55)] {
+        let _guard = there.mutex(key).lock().await.unwrap();
+        let limit = Duration::from_millis(millis);
+        assert!(here.mutex(key).try_lock_for(limit).await.unwrap().is_none());
+    }
+    let event = "event=\"waiting\"";
+    line(&[event, &format!("lock={long} ")]).await;
+    let early = logs::lines(&[event, &format!("lock={short} ")]);
+    assert!(early.is_empty(), "{early:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_long_wait_for_another_process_is_logged_once_a_minute() {
     logs::capture();
     let store = InMemory::new();
