@@ -132,6 +132,7 @@ pub async fn a_guard_outlives_its_ttl(b: Backend) {
         let stored_ttl = async || lock.holder().await.unwrap().and_then(|holder| holder.ttl);
         while Instant::now() + stored_ttl().await.expect("the key should not expire") < renewed_end
         {
+            tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
     within(DEADLINE, "the store has extended the key", is_stored).await;
@@ -270,7 +271,6 @@ pub async fn a_cancelled_wait_leaves_nothing(b: Backend) {
     let key = unique_key();
     let guard = b.lock(&b.one, &key).ttl(DAY).lock().await.unwrap();
     let lock = b.lock(&b.other, &key);
-    // These waiters may be cancelled while their first request is in flight.
     assert_leaves_queue(&lock, async || {
         for locker in [&b.one, &b.other] {
             let lock = b.lock(locker, &key);
