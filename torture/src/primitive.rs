@@ -140,12 +140,6 @@ impl Part {
     pub fn has_own_token(self) -> bool {
         self != Self::Reader
     }
-
-    /// Returns `true` if such claims wait in their process's local queue, so that not all of them
-    /// are in the queue in Redis.
-    pub fn takes_turns(self) -> bool {
-        !matches!(self, Self::Reader | Self::Permits(_))
-    }
 }
 
 impl fmt::Display for Part {

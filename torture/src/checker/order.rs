@@ -3,11 +3,14 @@
 //! From the outside, we only know that a waiter joins the queue at some point after the call, and
 //! that the grant happens at some point before the guard is returned. Claims are therefore only
 //! compared if they are further apart than this uncertainty. Disturbed workers are skipped, because
-//! a waiter that is cut off for its whole TTL legitimately loses its position.
+//! a waiter that is cut off for its whole TTL legitimately loses its position. A waiter that is
+//! behind another task in its own process has no position yet (P11), so only the rest of its wait
+//! is checked.
 
 use crate::checker::idle::LONGEST_IDLE;
 use crate::checker::{Checker, MS, SLACK};
 use crate::history::Claim;
+use crate::primitive::{LONGEST_TTL, Part};
 
 /// A call has joined the queue within this time, even on a slow machine.
 const MAX_ENQUEUE_DELAY: u64 = SLACK;
@@ -23,11 +26,8 @@ impl Checker<'_> {
             let end = claim.guard.as_ref().map(|guard| guard.got);
             let end = end.or(claim.gave_up);
             let until = end.unwrap_or_else(|| self.life_end(claim));
-            let (came, earliest_grant) = (
-                claim.called + MAX_ENQUEUE_DELAY,
-                until.saturating_sub(MAX_GRANT_DELAY),
-            );
-            if earliest_grant <= came {
+            let earliest_grant = until.saturating_sub(MAX_GRANT_DELAY);
+            if earliest_grant <= claim.called + MAX_ENQUEUE_DELAY {
                 continue;
             }
             self.findings.long_waits += 1;
@@ -41,7 +41,8 @@ impl Checker<'_> {
             {
                 continue;
             }
-            if claim.part.takes_turns() && has_local_competitor(claim, until, by_got) {
+            let came = leaves_local_queue_by(claim, by_got).saturating_add(MAX_ENQUEUE_DELAY);
+            if earliest_grant <= came {
                 continue;
             }
             self.findings.checked_waits += 1;
@@ -87,28 +88,32 @@ fn queues(claim: &Claim) -> bool {
     claim.part.is_shared() && matches!(claim.how.as_str(), "lock" | "try-lock-for" | "cancelled")
 }
 
-/// Returns `true` if another claim in the same process took turns with this one, and may have been
-/// ahead of it.
-fn has_local_competitor(claim: &Claim, until: u64, claims: &[&Claim]) -> bool {
-    claims.iter().any(|other| {
-        let guard = other.guard.as_ref();
-        let over = guard.map(|guard| match (&guard.ended, guard.over) {
-            (_, Some(over)) => over,
-            (Some((at, _)), None) => *at,
-            (None, None) => u64::MAX,
-        });
-        !std::ptr::eq(*other, claim)
+/// Returns the time by which `claim` no longer waits behind other claims in its process. The rules
+/// are K2 and K12 in the library's `table/mod.rs`.
+fn leaves_local_queue_by(claim: &Claim, claims: &[&Claim]) -> u64 {
+    let may_be_ahead = claims.iter().copied().filter(|&other| {
+        !std::ptr::eq(other, claim)
             && (other.lane, other.life) == (claim.lane, claim.life)
-            && other.part.takes_turns()
-            && other.called < until
-            && over.or(other.gave_up).unwrap_or(u64::MAX) > claim.called
-    })
+            && other.called < claim.called + MAX_ENQUEUE_DELAY
+    });
+    let blocks_until = |other: &Claim| match (other.part, claim.part, &other.guard) {
+        (Part::Reader, Part::Reader, _) => claim.called,
+        (_, _, None) => other.gave_up.unwrap_or(u64::MAX),
+        (Part::Writer, Part::Writer, Some(guard)) => match (guard.over, &guard.ended) {
+            (Some(over), _) => over,
+            // A forgotten guard is never released, and keeps its turn until its lease ends.
+            (None, Some((at, _))) => at + LONGEST_TTL.as_nanos() as u64,
+            (None, None) => u64::MAX,
+        },
+        (_, _, Some(guard)) => guard.got,
+    };
+    may_be_ahead.map(blocks_until).fold(claim.called, u64::max)
 }
 
 #[cfg(test)]
 mod tests {
     use crate::checker::scenario::{Scenario, hold, value, wait, waited};
-    use crate::primitive::Part::{Mutex, Permits, Reader, Writer};
+    use crate::primitive::Part::{self, Mutex, Permits, Reader, Writer};
 
     /// A writer in worker 0 waits from 1000 to 3000 for an existing reader. A reader in worker 1
     /// calls at `called` and gets the lock at `got`.
@@ -183,14 +188,64 @@ mod tests {
             .assert_violation("queue order: key 0: worker 0 waited 2000 ms for a read lock");
     }
 
+    /// Worker 0 waits for `part` from 1000 to 3000, and a later call in worker 1 overtakes it.
+    fn overtaken(part: Part) -> Scenario {
+        let scenario = Scenario::new().claim(waited(1, 2, 1401, 1500).of(part));
+        scenario.claim(wait(0, (1000, 3000)).of(part))
+    }
+
     #[test]
-    fn order_is_not_checked_for_a_waiter_behind_another_in_its_process() {
-        let scenario = |lane| {
-            let another = wait(lane, (900, 1010)).of(Writer);
-            passed(1401, 1500).claim(another)
+    fn order_is_not_checked_while_a_waiter_is_behind_another_in_its_process() {
+        for (ahead, part) in [
+            (Writer, Writer),
+            (Writer, Reader),
+            (Reader, Writer),
+            (Permits(3), Permits(2)),
+        ] {
+            let with = |lane, span| overtaken(part).claim(wait(lane, span).of(ahead));
+            with(0, (900, 1010)).assert_no_violation();
+            // The other waiter is in another process, has already left, or arrives later.
+            with(1, (900, 1010)).assert_violation("queue order");
+            with(0, (900, 1000)).assert_violation("queue order");
+            with(0, (1400, 1410)).assert_violation("queue order");
+        }
+    }
+
+    #[test]
+    fn order_is_checked_once_a_waiter_has_left_its_local_queue() {
+        let scenario = |called| {
+            let scenario = Scenario::new().claim(wait(0, (900, 1500)).of(Permits(3)));
+            let scenario = scenario.claim(waited(1, 2, called, 2000).of(Permits(1)));
+            scenario.claim(wait(0, (1000, 3000)).of(Permits(3)))
         };
-        scenario(0).assert_no_violation();
-        scenario(1).assert_violation("queue order");
+        scenario(1900).assert_no_violation();
+        scenario(1901).assert_violation("queue order");
+    }
+
+    #[test]
+    fn a_reader_does_not_wait_behind_other_readers_in_its_process() {
+        let scenario = overtaken(Reader).claim(wait(0, (900, 1010)).of(Reader));
+        scenario.assert_violation("queue order");
+    }
+
+    #[test]
+    fn only_a_writer_waits_behind_a_holder_in_its_process() {
+        let with = |held, part| overtaken(part).claim(hold(0, 1, (900, 1010)).of(held));
+        with(Writer, Writer).assert_no_violation();
+        with(Writer, Reader).assert_violation("queue order");
+        with(Reader, Writer).assert_violation("queue order");
+        with(Permits(3), Permits(2)).assert_violation("queue order");
+    }
+
+    #[test]
+    fn a_forgotten_writer_blocks_its_process_until_its_lease_ends() {
+        let holder = || hold(0, 1, (800, 900)).of(Writer);
+        overtaken(Writer)
+            .claim(holder().ended(900, "forgotten"))
+            .assert_no_violation();
+        overtaken(Writer)
+            .claim(holder().ended(900, "released").over(901))
+            .assert_violation("queue order");
     }
 
     #[test]

@@ -77,6 +77,10 @@ impl Claim {
         self.with(|guard| guard.ended = Some((at * MS, how.to_owned())))
     }
 
+    pub(super) fn over(self, at: u64) -> Self {
+        self.with(|guard| guard.over = Some(at * MS))
+    }
+
     pub(super) fn lost(self, at: u64, reason: &str) -> Self {
         self.with(|guard| guard.lost = Some((at * MS, at * MS, reason.to_owned())))
     }
