@@ -43,15 +43,16 @@ pub async fn run(worker: Arc<Worker>, index: usize) {
             None => lock,
         };
         let mode = WaitMode::choose(&mut random);
+        // This must come before `called`, or the checker would count it as time spent waiting.
+        if choice.part.is_shared() && random.u32(..100) == 0 {
+            count_holders(&worker, &lock, &choice).await;
+        }
         let (keys, part) = (choice.names(), choice.part.to_word());
         let called = now();
         emit(&format!(
             "call {number} {keys} {called} {} {part}",
             mode.name()
         ));
-        if choice.part.is_shared() && random.u32(..100) == 0 {
-            count_holders(&worker, &lock, &choice).await;
-        }
         let guard = wait(&worker, lock, mode, &mut random).await;
         let Some(guard) = guard else {
             emit(&format!("none {number} {}", now()));
