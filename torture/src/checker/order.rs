@@ -88,8 +88,12 @@ fn queues(claim: &Claim) -> bool {
     claim.part.is_shared() && matches!(claim.how.as_str(), "lock" | "try-lock-for" | "cancelled")
 }
 
-/// Returns the time by which `claim` no longer waits behind other claims in its process. The rules
-/// are K2 and K12 in the library's `table/mod.rs`.
+/// Returns a time by which `claim` certainly no longer waits behind other claims in its process
+/// (K2 and K12 in the library's `table/mod.rs`).
+///
+/// The real time can be much earlier, because the history does not show the local queue. For
+/// example, two calls within `MAX_ENQUEUE_DELAY` may each be behind the other, so neither is
+/// checked while both wait. A writer is also assumed to keep its turn after a downgrade.
 fn leaves_local_queue_by(claim: &Claim, claims: &[&Claim]) -> u64 {
     let may_be_ahead = claims.iter().copied().filter(|&other| {
         !std::ptr::eq(other, claim)
@@ -204,6 +208,10 @@ mod tests {
         ] {
             let with = |lane, span| overtaken(part).claim(wait(lane, span).of(ahead));
             with(0, (900, 1010)).assert_no_violation();
+            // A slightly later call may have entered the local queue first.
+            with(0, (1399, 1410)).assert_no_violation();
+            let granted = waited(0, 1, 900, 1010).of(ahead);
+            overtaken(part).claim(granted).assert_no_violation();
             // The other waiter is in another process, has already left, or arrives later.
             with(1, (900, 1010)).assert_violation("queue order");
             with(0, (900, 1000)).assert_violation("queue order");
@@ -229,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_writer_waits_behind_a_holder_in_its_process() {
+    fn a_local_holder_only_blocks_a_waiter_if_both_are_writers() {
         let with = |held, part| overtaken(part).claim(hold(0, 1, (900, 1010)).of(held));
         with(Writer, Writer).assert_no_violation();
         with(Writer, Reader).assert_violation("queue order");
@@ -238,14 +246,39 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_writer_blocks_its_process_until_its_lease_ends() {
-        let holder = || hold(0, 1, (800, 900)).of(Writer);
-        overtaken(Writer)
-            .claim(holder().ended(900, "forgotten"))
-            .assert_no_violation();
-        overtaken(Writer)
-            .claim(holder().ended(900, "released").over(901))
-            .assert_violation("queue order");
+    fn a_writer_blocks_local_writers_until_its_release_is_over() {
+        let over_at = |over| {
+            let holder = hold(0, 1, (800, 900)).of(Writer).ended(900, "released");
+            overtaken(Writer).claim(holder.over(over))
+        };
+        over_at(1001).assert_no_violation();
+        over_at(1000).assert_violation("queue order");
+    }
+
+    #[test]
+    fn a_forgotten_writer_blocks_local_writers_until_its_lease_ends() {
+        let overtaken_at = |called| {
+            let holder = hold(0, 1, (400, 500)).of(Writer).ended(500, "forgotten");
+            let scenario = Scenario::new().claim(waited(1, 2, called, 2000).of(Writer));
+            scenario
+                .claim(holder)
+                .claim(wait(0, (1000, 3000)).of(Writer))
+        };
+        overtaken_at(1900).assert_no_violation();
+        overtaken_at(1901).assert_violation("queue order");
+    }
+
+    #[test]
+    fn a_wait_that_never_ends_only_blocks_its_own_process() {
+        let in_life = |life| {
+            let mut ahead = wait(0, (900, 900)).of(Writer);
+            (ahead.life, ahead.gave_up) = (life, None);
+            // The checker skips this mode, so a report can only be about the reader.
+            ahead.how = "own-runtime".to_owned();
+            overtaken(Reader).claim(ahead)
+        };
+        in_life(0).assert_no_violation();
+        in_life(1).assert_violation("queue order");
     }
 
     #[test]
