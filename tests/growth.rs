@@ -126,7 +126,7 @@ const TWO_KEYS: NewLock = |locker, name| locker.all([name, &format!("{name}:2")]
 #[ignore = "extended: scale test"]
 async fn dropping_many_holders_of_one_key_scales_linearly() {
     for new_lock in [READER, PERMIT] {
-        assert_linear(2_000, async |locker, _, count| {
+        assert_linear(2_000, async |locker, count| {
             let guards = hold(&new_lock(locker, "key"), count).await;
             cpu_time(async {
                 drop(guards);
@@ -142,7 +142,7 @@ async fn dropping_many_holders_of_one_key_scales_linearly() {
 #[ignore = "extended: scale test"]
 async fn relocking_a_key_with_many_holders_scales_linearly() {
     for new_lock in [READER, PERMIT] {
-        assert_linear(300, async |locker, _, count| {
+        assert_linear(300, async |locker, count| {
             let lock = new_lock(locker, "key");
             let guards = hold(&lock, count).await.into_iter().enumerate();
             let tasks = guards.map(|(number, guard)| {
@@ -167,7 +167,7 @@ async fn relocking_a_key_with_many_holders_scales_linearly() {
 #[ignore = "extended: scale test"]
 async fn serving_many_local_waiters_of_one_key_scales_linearly() {
     for new_lock in [MUTEX, WRITER, ONE_OF_FEW_PERMITS, TWO_KEYS] {
-        assert_linear(200, async |locker, _, count| {
+        assert_linear(200, async |locker, count| {
             let lock = new_lock(locker, "key");
             let tasks = (0..count).map(|_| {
                 let lock = lock.clone();
@@ -177,24 +177,6 @@ async fn serving_many_local_waiters_of_one_key_scales_linearly() {
         })
         .await;
     }
-}
-
-#[tokio::test]
-#[ignore = "extended: scale test"]
-async fn granting_a_key_to_many_waiters_in_redis_scales_linearly() {
-    assert_linear(300, async |locker, server, count| {
-        let other = connect(server).await;
-        let writer = other.writer("key").ttl(DAY).lock().await.unwrap();
-        let lock = locker.reader("key");
-        let readers: Vec<_> = (0..count).map(|_| wait_for(&lock)).collect();
-        until_queued(server, "key", count as u64).await;
-        cpu_time(async {
-            writer.unlock().await.unwrap();
-            try_join_all(readers).await.unwrap()
-        })
-        .await
-    })
-    .await;
 }
 
 async fn hold(lock: &Lock, count: usize) -> Vec<LockGuard> {
@@ -214,14 +196,14 @@ async fn cpu_time(work: impl Future) -> Duration {
 
 /// Panics if, three times in a row, a load of `10 * count` costs more than twice as much per item
 /// as a load of `count`. A linear scan would make each item ten times as expensive.
-async fn assert_linear(count: usize, load: impl AsyncFn(&Locker, &Server, usize) -> Duration) {
+async fn assert_linear(count: usize, load: impl AsyncFn(&Locker, usize) -> Duration) {
     let _serial = SERIAL.lock().await;
     let cost_of_each = async |count| {
         let server = Server::start();
         let builder = Locker::builder().ttl(DAY).command_timeout(4 * DEADLINE);
         let locker = builder.outage_limit(DAY).connect(server.url()).await;
         let locker = locker.unwrap();
-        let cost = load(&locker, &server, count).await;
+        let cost = load(&locker, count).await;
         locker.close(10 * DEADLINE).await.unwrap();
         cost / count as u32
     };

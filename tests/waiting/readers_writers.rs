@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use redlease::{Error, Holds, LostReason};
+use futures_util::future::try_join_all;
+use redlease::{Error, Holds, Locker, LostReason};
 use testkit::*;
 
 use crate::common::waiters::*;
+use crate::common::watching::DAY;
 
 #[tokio::test]
 async fn readers_share_the_lock_and_a_writer_holds_it_exclusively() {
@@ -200,6 +202,23 @@ async fn force_release_removes_all_readers_and_admits_a_waiting_writer() {
     writer.unlock().await.unwrap();
     assert!(!c.writer(&key).force_release().await.unwrap());
     assert_eq!(until_only_fences_are_left(&server).await, 1);
+}
+
+#[tokio::test]
+#[ignore = "extended: scale test"]
+async fn p11_all_readers_get_the_lock_when_more_wait_than_one_release_admits() {
+    const READERS: u64 = 3_000;
+    let server = Server::start();
+    let builder = Locker::builder().ttl(DAY).command_timeout(4 * DEADLINE);
+    let locker = builder.outage_limit(DAY).connect(server.url()).await;
+    let lock = locker.unwrap().reader("key");
+    let writer = connect(&server).await.writer("key").ttl(DAY);
+    let writer = writer.lock().await.unwrap();
+    let readers: Vec<_> = (0..READERS).map(|_| wait_for(&lock)).collect();
+    until_queued(&server, "key", READERS).await;
+    writer.unlock().await.unwrap();
+    // The guards are kept, so there is no further release that could admit the other readers.
+    let _guards = done(try_join_all(readers)).await;
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ mod notifications;
 mod permits;
 mod release;
 mod remembered;
+mod scaling;
 mod schedule;
 mod shared;
 mod turns;

@@ -110,39 +110,6 @@ fn a_try_lock_is_called_when_a_pending_release_finishes() {
     f.assert_nothing_left();
 }
 
-/// Returns this thread's CPU time, which does not depend on how busy the machine is.
-fn thread_time() -> Duration {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    now.try_into().unwrap()
-}
-
-/// Measures how long `count` waiters of one key take to leave in random order. Returns the best of
-/// three runs.
-fn time_to_leave(count: usize) -> Duration {
-    let times = (0..3).map(|_| {
-        let f = Fixture::new();
-        let _turn = f.first();
-        let mut waiters: Vec<User> = (0..count).map(|_| f.behind()).collect();
-        fastrand::shuffle(&mut waiters);
-        let began = thread_time();
-        drop(waiters);
-        thread_time() - began
-    });
-    times.min().unwrap_or_default()
-}
-
-#[test]
-fn the_cost_of_leaving_does_not_grow_with_the_queue() {
-    let few = time_to_leave(5_000);
-    let many = time_to_leave(80_000);
-    // There are 16 times as many waiters, and cache misses can make that several times slower
-    // again. If each waiter had to scan all the others, it would take 256 times as long.
-    assert!(
-        many < few * 100,
-        "16 times as many waiters took {many:?} to leave, up from {few:?}"
-    );
-}
-
 #[test]
 fn p11_a_reclaimed_turn_passes_on_and_its_waiter_queues_again() {
     let f = Fixture::new();
