@@ -574,6 +574,9 @@ impl Locker {
     /// readers blocks Redis for tens of milliseconds. To avoid this, share one read guard between
     /// many tasks using an `Arc`, and replace the guard periodically so that writers do not starve.
     ///
+    /// One release admits about a thousand readers. If more are waiting, their heartbeats admit
+    /// them, which can take another second.
+    ///
     /// # Examples
     ///
     /// ```
