@@ -195,7 +195,10 @@ async fn cpu_time(work: impl Future) -> Duration {
 }
 
 /// Panics if, three times in a row, a load of `10 * count` costs more than twice as much per item
-/// as a load of `count`. A linear scan would make each item ten times as expensive.
+/// as a load of `count`.
+///
+/// A scan for each item only shows if it costs more than the item's requests. Both loads must also
+/// take the same path through the library, because a step in the cost looks the same as a scan.
 async fn assert_linear(count: usize, load: impl AsyncFn(&Locker, usize) -> Duration) {
     let _serial = SERIAL.lock().await;
     let cost_of_each = async |count| {

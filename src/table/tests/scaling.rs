@@ -1,4 +1,6 @@
-//! Checks that the table does not scan all the waiters of a key for each one of them.
+//! Checks that the cost per waiter does not grow with the number of waiters and holders of a key.
+
+use std::ops::Range;
 
 use super::notifications::grant;
 use super::*;
@@ -17,22 +19,29 @@ fn the_cost_of_leaving_does_not_grow_with_the_queue() {
 
 #[test]
 fn the_cost_of_a_grant_does_not_grow_with_the_queue_in_redis() {
-    assert_linear(500, |count| {
+    assert_linear(1_000, |count| {
         let f = Fixture::new().with_kind(Kind::Reader);
-        let values: Vec<String> = (0..count).map(|number| number.to_string()).collect();
-        let readers: Vec<User> = values.iter().map(|_| f.first()).collect();
-        for (reader, value) in readers.iter().zip(&values) {
-            reader.queue(value);
-        }
+        let queue_readers = |numbers: Range<usize>| -> Vec<(User, String)> {
+            let queue_reader = |number: usize| {
+                let (reader, value) = (f.first(), number.to_string());
+                reader.queue(&value);
+                (reader, value)
+            };
+            numbers.map(queue_reader).collect()
+        };
+        // The second batch is granted while the first holds the lock.
+        let batches = [0..count / 2, count / 2..count].map(queue_readers);
         let mut holders = Vec::with_capacity(count);
         cpu_time(|| {
-            // A release publishes all of its grants before any of the readers is polled.
-            for value in &values {
-                f.table.granted(grant(&f, value));
-            }
-            for (reader, value) in readers.into_iter().zip(&values) {
-                assert!(reader.waiter.has_grant());
-                holders.push(reader.win_with(value, 1));
+            for batch in batches {
+                // A script publishes all of its grants before any of the readers is polled.
+                for (_, value) in &batch {
+                    f.table.granted(grant(&f, value));
+                }
+                for (reader, value) in batch {
+                    assert!(reader.waiter.has_grant());
+                    holders.push(reader.win_with(&value, 1));
+                }
             }
         })
     });
@@ -58,6 +67,6 @@ fn assert_linear(count: usize, cost: impl Fn(usize) -> Duration) {
     // others, the larger load would take 256 times as long.
     assert!(
         many < few * 100,
-        "16 times as many waiters took {many:?}, up from {few:?}"
+        "16 times as many waiters should take less than 100 times {few:?}, but took {many:?}"
     );
 }

@@ -275,3 +275,26 @@ fn one_release_admits_more_readers_than_one_read_of_the_queue_returns() {
     assert_eq!(client.members().len(), 100);
     assert!(client.queued().is_empty() && !client.exists(3) && !client.exists(4));
 }
+
+#[test]
+fn p11_a_heartbeat_admits_the_readers_that_one_release_has_left_waiting() {
+    const READERS: usize = 1_100;
+    let server = Server::start();
+    let mut client = Client::new(&server, "k");
+    assert_eq!(client.acquire(&WRITER)[0], 1);
+    // One script queues them all, so that none expires while the others are still being queued.
+    let fill = "local now = redis.call('TIME') \
+                local beat = string.format('%.0f', now[1] * 1000 + math.floor(now[2] / 1000)) \
+                for i = 1, ARGV[1] do redis.call('ZADD', KEYS[3], i, 'reader:' .. i) \
+                redis.call('HSET', KEYS[4], 'reader:' .. i, beat .. ' ' .. ARGV[2]) end";
+    let record = format!("3000 {TTL} 1 7 1 {ALL} {CHANNEL}");
+    client.run(fill, &[&READERS.to_string(), &record]).unwrap();
+    assert_eq!(client.numbers("release", &[WRITER.value, CHANNEL]), [1]);
+    let admitted = client.members().len();
+    assert!(
+        (900..=1_000).contains(&admitted),
+        "a release should admit about a thousand readers, but admitted {admitted}"
+    );
+    client.enqueue(&claim("reader:1100", 1, ALL));
+    assert_eq!(client.members().len(), READERS);
+}
