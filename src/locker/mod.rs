@@ -569,13 +569,13 @@ impl Locker {
     ///
     /// # Performance
     ///
+    /// A release admits at most about a thousand readers. The rest acquire the lock after their
+    /// next heartbeat, which can take up to another second.
+    ///
     /// Each waiting reader sends its own heartbeats, which take roughly 0.1 ms of server time each.
     /// Ten thousand waiting readers can saturate a server, and a release that admits a thousand
     /// readers blocks Redis for tens of milliseconds. To avoid this, share one read guard between
     /// many tasks using an `Arc`, and replace the guard periodically so that writers do not starve.
-    ///
-    /// One release admits about a thousand readers. If more are waiting, their heartbeats admit
-    /// them, which can take another second.
     ///
     /// # Examples
     ///
