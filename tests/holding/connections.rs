@@ -635,6 +635,31 @@ async fn p13_a_request_is_retried_if_its_connection_was_closed_while_idle() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn p13_a_call_gets_its_full_timeout_to_connect_if_the_watchdogs_connection_breaks() {
+    let server = Server::start();
+    let proxy = Proxy::in_front_of(server.port);
+    let command_timeout = Duration::from_secs(10);
+    let (builder, url) = (
+        Locker::builder().command_timeout(command_timeout),
+        proxy.url(),
+    );
+    let locker = on_other_runtime(async move { builder.connect(url).await.unwrap() });
+    let opened = proxy.accepted();
+    (opened..100).for_each(|number| proxy.hold_connection(number));
+    let call = tokio::spawn(async move { locker.mutex("key").holder().await });
+    eventually("the call is connecting", || proxy.accepted() > opened).await;
+    // The watchdog's connection is the only one that has subscribed.
+    let killed: i64 = server.command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
+    assert!(killed > 0, "the watchdog should have had a connection");
+    // After half of its timeout, the call would have borrowed that connection.
+    sleep(command_timeout * 55 / 100).await;
+    (opened..100).for_each(|number| proxy.resume_connection(number));
+    let holder = done(call).await;
+    assert!(matches!(holder, Ok(None)), "{holder:?}");
+}
+
+#[tokio::test]
 async fn p13_requests_are_retried_after_proxy_specific_errors() {
     let server = Server::start();
     for error in [

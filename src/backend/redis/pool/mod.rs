@@ -171,31 +171,31 @@ impl Connections {
         deadline: Instant,
         timeout: Duration,
     ) -> Result<Arc<Connection>, Fault> {
-        if self.borrowable().is_none() {
-            // A connection that has timed out becomes borrowable again with its next reply, but its
-            // own runtime may have nothing to send.
-            if self.usable().is_none() {
-                for other in self.all().iter().filter_map(|(_, other)| other.usable()) {
-                    other.probe_for_borrowing(self.connector.options.command_timeout);
+        if self.borrowable().is_some() {
+            let now = Instant::now();
+            let halfway = now + (deadline - now) / 2;
+            let unresponsive = match self.try_open(halfway, timeout).await {
+                Ok(own) if !own.health.is_unresponsive() => return Ok(own),
+                own => own.ok(),
+            };
+            // The other connection may have broken in the meantime, often for the same reason as
+            // ours. The request then uses the rest of its time to connect (P13).
+            if let Some(borrowable) = self.borrowable() {
+                if let Some(unresponsive) = unresponsive {
+                    unresponsive.probe(self.connector.options.command_timeout);
                 }
+                self.probe_if_idle(&borrowable);
+                return Ok(borrowable);
             }
-            return self.open_after_backoff(deadline, timeout).await;
         }
-        let now = Instant::now();
-        let halfway = now + (deadline - now) / 2;
-        let own = match self.try_open(halfway, timeout).await {
-            Ok(own) if !own.health.is_unresponsive() => return Ok(own),
-            Ok(unresponsive) => Ok(unresponsive),
-            Err(OpenError::Failed(fault) | OpenError::BackingOff(_, fault)) => Err(fault),
-        };
-        let Some(borrowable) = self.borrowable() else {
-            return own;
-        };
-        if let Ok(unresponsive) = own {
-            unresponsive.probe(self.connector.options.command_timeout);
+        // A connection that has timed out becomes borrowable again with its next reply, but its own
+        // runtime may have nothing to send.
+        if self.usable().is_none() {
+            for other in self.all().iter().filter_map(|(_, other)| other.usable()) {
+                other.probe_for_borrowing(self.connector.options.command_timeout);
+            }
         }
-        self.probe_if_idle(&borrowable);
-        Ok(borrowable)
+        self.open_after_backoff(deadline, timeout).await
     }
 
     /// Ensures that both the current runtime and the watchdog's runtime have a connection on which
