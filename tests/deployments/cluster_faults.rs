@@ -312,6 +312,26 @@ async fn a_hung_master_fails_over_after_idle_connections_to_the_others_closed() 
     cluster.nodes[0].thaw();
 }
 
+/// Over RESP2, we only find out that a connection was closed when a request fails on it.
+#[tokio::test]
+async fn p13_a_redirected_request_is_retried_if_the_new_master_has_closed_its_connection() {
+    let cluster = without_replicas();
+    for (query, slot) in ["", "?protocol=resp2"].into_iter().zip(cluster.slots_of(0)) {
+        let urls = cluster.urls().into_iter().map(|url| url + query);
+        let locker = Locker::cluster(urls).await.unwrap();
+        for master in [0, 1] {
+            let lock = locker.mutex(cluster.key_at(master));
+            lock.holder().await.unwrap();
+        }
+        cluster.move_slot(slot, 1).run();
+        for kind in ["normal", "pubsub"] {
+            cluster.nodes[1].command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
+        }
+        let holder = locker.mutex(key_in(slot)).holder().await;
+        assert!(matches!(holder, Ok(None)), "{query}: {holder:?}");
+    }
+}
+
 /// A locker that is created while one of three nodes hangs can use the other two.
 #[tokio::test]
 async fn a_hung_shard_does_not_prevent_connecting() {

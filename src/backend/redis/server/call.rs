@@ -170,10 +170,16 @@ impl Server {
         loop {
             tries_left -= 1;
             let connection = self.router.get(call.keys[0], choice, deadline).await?;
-            let used = Arc::clone(&connection);
-            let called = self.call_on(used, choice, call, deadline, &on_progress);
+            // A redirection, a failover or a new login moves the call to another connection.
+            let mut last_used = Arc::clone(&connection);
+            let called = self.call_on(connection, choice, call, deadline, |progress| {
+                if let CallProgress::Sending(connection) = progress {
+                    last_used = Arc::clone(connection);
+                }
+                on_progress(progress);
+            });
             match called.await {
-                Err(Failure::Fault(_)) if tries_left > 0 && connection.is_broken() => {}
+                Err(Failure::Fault(_)) if tries_left > 0 && last_used.is_broken() => {}
                 outcome => return outcome,
             }
         }
