@@ -12,6 +12,8 @@ const MAX_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of regular heartbeats that with_lock can miss before the watcher suspends the job,
 /// unless the lease ends first.
 const MISSED_HEARTBEATS: u32 = 3;
+/// How long a busy machine may delay a heartbeat at the end of a lease.
+const SCHEDULING_DELAY: Duration = Duration::from_millis(300);
 
 /// The state of the lock. The times are readings of the system's monotonic clock, so they stay
 /// correct even if the watcher reads the message late.
@@ -56,7 +58,9 @@ impl Heartbeat {
         }
     }
 
-    /// Returns how long the watcher waits for the next heartbeat before it suspends the job.
+    /// Returns how long the watcher waits for the next heartbeat before it suspends the job. If
+    /// this is less than [`min_silence`], with_lock may still be running, so the watcher has to
+    /// check.
     pub(crate) fn time_to_freeze(self, ttl: Duration) -> Duration {
         let patience = tolerated_silence(ttl).max(self.lease_left() / 2);
         patience.min(self.time_to_run(ttl))
@@ -73,6 +77,11 @@ impl Heartbeat {
             Self::Lost { .. } => interval(ttl),
         }
     }
+}
+
+/// Returns the shortest silence after which the watcher may assume that with_lock is not running.
+pub(crate) fn min_silence(ttl: Duration) -> Duration {
+    tolerated_silence(ttl).min(SCHEDULING_DELAY)
 }
 
 /// Returns the time between heartbeats for a lease of this length.
@@ -104,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn p1_the_job_is_suspended_before_the_lease_ends() {
+    fn p1_the_watcher_stops_waiting_for_a_heartbeat_before_the_lease_ends() {
         for ttl in TTLS {
             for lease in [ttl, ttl / 4, ttl / 100, ttl / 10_000] {
                 assert!(held_for(lease).time_to_freeze(ttl) < lease.mul_f64(0.95));

@@ -128,7 +128,7 @@ impl Processes {
     /// Returns whether any process is known to be running, rather than suspended or exited.
     pub(crate) fn any_running(&self) -> bool {
         let found = self.find().unwrap_or_default();
-        found.iter().any(|process| process.is_running)
+        found.iter().any(Process::is_running)
     }
 
     /// Returns the PID of one of the job's processes, or `None` if there are none or we cannot list
@@ -207,7 +207,7 @@ impl Processes {
             let mut is_refused = false;
             for process in found {
                 let sent = kill_process(process.pid, Signal::STOP);
-                is_refused |= sent == Err(Errno::PERM) && process.is_running;
+                is_refused |= sent == Err(Errno::PERM) && process.is_running();
             }
             if is_refused {
                 return (seen, false);

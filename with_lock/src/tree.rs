@@ -1,6 +1,8 @@
-//! Finds the descendants of a process by reading `/proc`. This only works on Linux.
+//! Finds the descendants of a process, and their states, by reading `/proc`. This only works on
+//! Linux.
 
 use std::fs;
+use std::path::PathBuf;
 
 use rustix::process::{Pid, getpid};
 
@@ -11,8 +13,20 @@ pub(crate) struct Process {
     parent: Pid,
     /// The process group, or `None` if the group belongs to another PID namespace.
     pub(crate) group: Option<Pid>,
-    /// `false` if the process is suspended or is a zombie.
-    pub(crate) is_running: bool,
+    state: State,
+}
+
+/// What a process is doing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum State {
+    /// Running, or waiting for a CPU or a disk.
+    Busy,
+    /// Waiting for an event.
+    Asleep,
+    /// Suspended by a signal.
+    Stopped,
+    /// Held by a debugger, or a zombie.
+    Inactive,
 }
 
 /// Makes this process adopt its orphaned descendants, so that [`descendants`] still finds them.
@@ -41,7 +55,18 @@ pub(crate) fn descendants(root: Pid, excluded: impl Fn(Pid) -> bool) -> Option<V
 
 /// Returns whether processes can be listed on this system.
 pub(crate) fn is_supported() -> bool {
-    all().is_some()
+    // If `/proc` was mounted for another PID namespace, its PIDs do not match ours and we cannot
+    // use it.
+    let is_us = |link: PathBuf| link.as_os_str() == &*getpid().to_string();
+    cfg!(target_os = "linux") && fs::read_link("/proc/self").is_ok_and(is_us)
+}
+
+/// Returns the current state of a process, or `None` if it does not exist or we cannot tell.
+pub(crate) fn state(pid: Pid) -> Option<State> {
+    if !is_supported() {
+        return None;
+    }
+    Some(Process::read(pid)?.state)
 }
 
 /// Returns whether the process's `argv[0]` is `name`.
@@ -51,31 +76,37 @@ pub(crate) fn is_named(pid: Pid, name: &str) -> bool {
 }
 
 fn all() -> Option<Vec<Process>> {
-    // If `/proc` was mounted for another PID namespace, its PIDs do not match ours and we cannot
-    // use it.
-    let ourselves = fs::read_link("/proc/self").ok()?;
-    if !cfg!(target_os = "linux") || ourselves.to_str()? != getpid().to_string() {
+    if !is_supported() {
         return None;
     }
     let entries = fs::read_dir("/proc").ok()?;
-    let processes = entries.filter_map(|entry| Process::read(entry.ok()?.file_name().to_str()?));
-    Some(processes.collect())
+    let pids = entries.filter_map(|entry| parse_pid(entry.ok()?.file_name().to_str()?));
+    Some(pids.filter_map(Process::read).collect())
 }
 
 impl Process {
+    /// Returns `false` if the process is suspended or is a zombie.
+    pub(crate) fn is_running(&self) -> bool {
+        matches!(self.state, State::Busy | State::Asleep)
+    }
+
     /// Parses `/proc/PID/stat`, which has the format `PID (NAME) STATE PARENT GROUP …`. `NAME` can
     /// contain spaces and parentheses.
-    fn read(name: &str) -> Option<Self> {
-        let pid = parse_pid(name)?;
+    fn read(pid: Pid) -> Option<Self> {
         let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
         let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-        let state = fields.next()?;
+        let state = match fields.next()? {
+            "R" | "D" => State::Busy,
+            "T" => State::Stopped,
+            "t" | "Z" | "X" => State::Inactive,
+            _ => State::Asleep,
+        };
         Some(Self {
             pid,
             parent: parse_pid(fields.next()?)?,
             group: parse_pid(fields.next()?),
-            is_running: !matches!(state, "T" | "t" | "Z" | "X"),
+            state,
         })
     }
 }

@@ -7,31 +7,38 @@
 //!
 //! * If with_lock dies, the watcher terminates the job before the lease expires.
 //! * If with_lock stops sending heartbeats, for example after `SIGSTOP`, the watcher suspends the
-//!   job until a heartbeat lets it run again. It does the same just before the lease ends.
+//!   job until a heartbeat lets it run again. This is a last resort, because the job can notice:
+//!   su(1) stops itself when its child stops, and a shell with job control moves on. While
+//!   with_lock is running, the watcher therefore leaves the end of the lease to it.
 //! * with_lock kills the watcher when it no longer needs it.
 
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::process::Command;
 use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process, setsid};
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::channel::{Channel, Report};
 use crate::children::Children;
+use crate::duration;
 use crate::exit::print_diagnostic;
-use crate::heartbeat::Heartbeat;
+use crate::heartbeat::{Heartbeat, min_silence};
 use crate::launcher::Launch;
 use crate::processes::{Group, Processes, WATCHER};
 use crate::signals::{self, STOPPING, Signals};
-use crate::{duration, tree};
+use crate::tree::{self, State};
 
 /// How often to poll the job's processes when we cannot be notified of a change.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often to check whether with_lock is stopped at the end of a lease. The key outlives the
+/// lease by as little as 2 ms.
+const STATE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The watcher's command-line arguments.
 #[derive(Parser)]
@@ -89,7 +96,7 @@ impl Watcher {
             has_ended: false,
         };
 
-        let mut freeze_at = Instant::now() + heartbeat.time_to_freeze(self.ttl);
+        let mut silence = pin!(self.until_unresponsive(with_lock, heartbeat));
         let mut is_frozen = false;
         // Every heartbeat sets the timer again, even if we have already suspended the job, because
         // with_lock may have resumed the job after sending it.
@@ -100,14 +107,14 @@ impl Watcher {
                 next = channel.next_heartbeat() => {
                     let Some(next) = next else { break };
                     heartbeat = next;
-                    freeze_at = Instant::now() + heartbeat.time_to_freeze(self.ttl);
+                    silence.set(self.until_unresponsive(with_lock, heartbeat));
                     is_timer_set = true;
                     if is_frozen && !heartbeat.time_to_run(self.ttl).is_zero() {
                         job.processes.send(Signal::CONT);
                         is_frozen = false;
                     }
                 }
-                () = sleep_until(freeze_at), if is_timer_set => {
+                () = &mut silence, if is_timer_set => {
                     job.processes.freeze();
                     is_timer_set = false;
                     is_frozen = true;
@@ -137,6 +144,19 @@ impl Watcher {
             }
         }
         None
+    }
+
+    /// Completes when the job has to be suspended, unless another heartbeat follows this one.
+    ///
+    /// At the end of a lease, there is no time to find out from missing heartbeats whether with_lock
+    /// is still running, so we ask the kernel.
+    async fn until_unresponsive(&self, with_lock: Option<Pid>, heartbeat: Heartbeat) {
+        let silent_at = Instant::now() + min_silence(self.ttl);
+        sleep(heartbeat.time_to_freeze(self.ttl)).await;
+        while Instant::now() < silent_at && with_lock.and_then(tree::state) != Some(State::Stopped)
+        {
+            sleep(STATE_POLL_INTERVAL).await;
+        }
     }
 
     fn start(&self, stdin: OwnedFd) -> io::Result<Processes> {

@@ -132,6 +132,27 @@ fn p1_a_job_is_suspended_in_time_if_with_lock_is_stopped_at_the_end_of_an_outage
 }
 
 #[test]
+fn p1_without_a_grace_period_a_job_takes_no_step_after_an_outage() {
+    thread::scope(|scope| {
+        for is_stopped_at_the_last_moment in [false, true] {
+            scope.spawn(move || {
+                // The lease ends 152 ms before the key expires.
+                let scene = Scene::start("--ttl 15s --grace 0", STUBBORN);
+                scene.link.hold();
+                eventually_blocking("the lease has almost ended", || scene.millis_left() < 190);
+                if is_stopped_at_the_last_moment {
+                    scene.running.signal(Signal::STOP);
+                }
+                scene.next_holder();
+                scene.assert_no_late_steps();
+                scene.running.signal(Signal::CONT);
+                scene.assert_lost();
+            });
+        }
+    });
+}
+
+#[test]
 fn p1_heartbeats_that_are_read_after_the_lease_has_ended_do_not_resume_the_job() {
     let scene = Scene::start("--ttl 4s", "");
     scene.running.signal(Signal::STOP);
