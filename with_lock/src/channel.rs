@@ -25,9 +25,11 @@ use tokio::net::UnixStream;
 use crate::heartbeat::Heartbeat;
 use crate::tree::parse_pid;
 
-/// The events that the watcher reports to with_lock, in the order in which they occur.
+/// The events that the watcher reports to with_lock.
 pub(crate) enum Report {
     Started(Pid),
+    /// The watcher has suspended the job, and leaves it to with_lock to resume it.
+    Suspended,
     CommandEnded(ExitStatus),
     AllEnded,
 }
@@ -97,6 +99,7 @@ impl Channel {
     pub(crate) fn send_report(&mut self, report: &Report) {
         self.send(&match report {
             Report::Started(pid) => format!("started {pid}"),
+            Report::Suspended => "suspended all".to_owned(),
             Report::CommandEnded(status) => format!("ended {}", status.into_raw()),
             Report::AllEnded => "ended all".to_owned(),
         });
@@ -107,6 +110,7 @@ impl Channel {
         let line = self.next_line().await?;
         Some(match line.split_once(' ')? {
             ("started", pid) => Report::Started(parse_pid(pid)?),
+            ("suspended", "all") => Report::Suspended,
             ("ended", "all") => Report::AllEnded,
             ("ended", status) => Report::CommandEnded(ExitStatus::from_raw(status.parse().ok()?)),
             _ => return None,

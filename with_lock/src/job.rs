@@ -20,6 +20,13 @@ use crate::{nested, signals, tree};
 /// send `SIGSTOP`.
 const SUSPEND_GRACE: Duration = Duration::from_millis(300);
 
+/// What [`Job::changed`] has seen.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Change {
+    Exit,
+    Suspension,
+}
+
 pub(crate) struct Job {
     pub(crate) processes: Processes,
     children: Children,
@@ -97,14 +104,15 @@ impl Job {
         self.channel.send_heartbeat(heartbeat);
     }
 
-    /// Waits until the command, the whole job or the watcher exits. Cancel safe.
-    pub(crate) async fn changed(&mut self) {
+    /// Waits until the command, the whole job or the watcher exits, or until the watcher suspends
+    /// the job. Cancel safe.
+    pub(crate) async fn changed(&mut self) -> Change {
         if !self.has_watcher() {
             while self.processes.any_exists() {
                 let _ = timeout(POLL_INTERVAL, self.children.reap()).await;
             }
             self.has_ended = true;
-            return;
+            return Change::Exit;
         }
         let report = tokio::select! {
             biased;
@@ -117,12 +125,14 @@ impl Job {
                 self.status = Some(status);
             }
             Some(Report::AllEnded) => self.has_ended = true,
+            Some(Report::Suspended) => return Change::Suspension,
             Some(Report::Started(_)) => {}
             None => {
                 self.watcher = None;
                 self.processes.adopt(std::mem::take(&mut self.inherited));
             }
         }
+        Change::Exit
     }
 
     /// Suspends the job with `SIGTSTP`, followed by `SIGSTOP`. Returns `false` if a process could
@@ -133,7 +143,7 @@ impl Job {
         loop {
             sleep(POLL_INTERVAL).await;
             if !self.processes.any_running() || Instant::now() >= deadline {
-                return self.processes.freeze();
+                return self.processes.freeze(SUSPEND_GRACE);
             }
         }
     }

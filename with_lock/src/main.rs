@@ -24,6 +24,7 @@ mod nested;
 mod operator;
 mod processes;
 mod report;
+mod resumption;
 mod run;
 mod script;
 mod server;

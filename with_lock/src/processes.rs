@@ -12,6 +12,8 @@
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::{stderr, stdin, stdout};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::process::{
@@ -20,11 +22,13 @@ use rustix::process::{
 };
 use rustix::termios::tcgetpgrp;
 
-use crate::tree::{self, Process};
+use crate::tree::{self, Process, State};
 
 /// The watcher's process name. It does not contain "with_lock", so that `pkill with_lock` leaves
 /// the watcher alive to clean up.
 pub(crate) const WATCHER: &str = "redlease-watcher";
+/// The longest that suspending a job waits for parents to stop before their children.
+const MAX_WAIT_FOR_PARENTS: Duration = Duration::from_millis(250);
 
 /// The process group that the command starts in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -141,16 +145,30 @@ impl Processes {
     pub(crate) fn kill(&self) {
         // Suspend all processes first, so that none can fork or react to the death of another while
         // we kill them one by one.
-        let (stopped, _) = self.stop_each();
+        let (stopped, _) = self.stop_each(Duration::ZERO);
         for pid in stopped {
             let _ = kill_process(pid, Signal::KILL);
         }
-        self.send(Signal::KILL);
+        self.send_to(self.find().as_deref(), Signal::KILL);
     }
 
-    /// Sends a signal to every process in the job.
-    pub(crate) fn send(&self, signal: Signal) {
-        self.send_to(self.find().as_deref(), signal);
+    /// Sends `SIGCONT` to the job, and returns the processes that it found.
+    ///
+    /// Children go first, so that their parents do not find them stopped. A parent might also exit,
+    /// and the kernel would then send `SIGHUP` to a child's group if that were still stopped.
+    pub(crate) fn resume(&self) -> Vec<Process> {
+        let Some(found) = self.find() else {
+            self.send_to(None, Signal::CONT);
+            return Vec::new();
+        };
+        let group = self.own_group(&found);
+        for process in outside(group, &found).rev() {
+            let _ = kill_process(process.pid, Signal::CONT);
+        }
+        if let Some(group) = group {
+            let _ = kill_process_group(group, Signal::CONT);
+        }
+        found
     }
 
     /// Forwards a signal to the job, skipping processes that already receive it from the terminal
@@ -173,22 +191,23 @@ impl Processes {
         let is_typed = matches!(signal, Signal::INT | Signal::QUIT | Signal::TSTP);
         if is_typed && self.group.gets_terminal_signals() {
             // The terminal has already sent the signal to every process in our group.
-            send_outside(getpgrp(), &found.unwrap_or_default(), signal);
+            self.send_outside(Some(getpgrp()), &found.unwrap_or_default(), signal);
         } else {
             self.send_to(found.as_deref(), signal);
         }
     }
 
     /// Suspends the job with `SIGSTOP`. Returns `false` if a process keeps running because it
-    /// belongs to another user.
-    pub(crate) fn freeze(&self) -> bool {
-        let (_, is_frozen) = self.stop_each();
+    /// belongs to another user. `time_to_spare` limits the [wait for parents](Self::wait_for_parent).
+    pub(crate) fn freeze(&self, time_to_spare: Duration) -> bool {
+        let (_, is_frozen) = self.stop_each(time_to_spare);
         is_frozen
     }
 
     /// Sends `SIGSTOP` to every process in the job. Returns their PIDs, and whether all of them
     /// could be suspended.
-    fn stop_each(&self) -> (HashSet<Pid>, bool) {
+    fn stop_each(&self, time_to_spare: Duration) -> (HashSet<Pid>, bool) {
+        let deadline = Instant::now() + time_to_spare.min(MAX_WAIT_FOR_PARENTS);
         // Scanning `/proc` is slow on a busy machine, so first suspend the processes that we can
         // reach without a scan.
         self.send_without_search(Signal::STOP);
@@ -206,6 +225,7 @@ impl Processes {
             }
             let mut is_refused = false;
             for process in found {
+                self.wait_for_parent(&process, deadline);
                 let sent = kill_process(process.pid, Signal::STOP);
                 is_refused |= sent == Err(Errno::PERM) && process.is_running();
             }
@@ -215,7 +235,20 @@ impl Processes {
         }
     }
 
-    fn find(&self) -> Option<Vec<Process>> {
+    /// Blocks until the parent of `process` has acted on the stop signal that we have just sent it.
+    /// Otherwise a shell with job control could see its child stop, and move on to its next line.
+    fn wait_for_parent(&self, process: &Process, deadline: Instant) {
+        while process.parent != self.root
+            && Instant::now() < deadline
+            && tree::state(process.parent) == Some(State::Busy)
+        {
+            thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    /// Returns the job's processes, with parents before their children, or `None` if we cannot list
+    /// them.
+    pub(crate) fn find(&self) -> Option<Vec<Process>> {
         tree::descendants(self.root, |pid| self.excluded.contains(&pid))
     }
 
@@ -226,21 +259,32 @@ impl Processes {
             (Group::Own, None) => {
                 let _ = kill_process_group(self.command, signal);
             }
-            (Group::Own, Some(found)) => {
-                // Only signal the group if it still has members. Otherwise its ID may have been
-                // reused.
-                let is_member = |process: &Process| process.group == Some(self.command);
-                if found.iter().any(is_member) {
-                    let _ = kill_process_group(self.command, signal);
-                }
-                send_outside(self.command, found, signal);
-            }
             (Group::Foreground | Group::Background, None) => self.send_to_command(signal),
-            (Group::Foreground | Group::Background, Some(found)) => {
-                for process in found {
-                    let _ = kill_process(process.pid, signal);
+            (_, Some(found)) => {
+                let group = self.own_group(found);
+                if let Some(group) = group {
+                    let _ = kill_process_group(group, signal);
                 }
+                self.send_outside(group, found, signal);
             }
+        }
+    }
+
+    /// Returns the command's own process group, if it has one and the group still has members.
+    /// Otherwise its ID may have been reused.
+    fn own_group(&self, found: &[Process]) -> Option<Pid> {
+        let is_member = |process: &Process| process.group == Some(self.command);
+        (self.group == Group::Own && found.iter().any(is_member)).then_some(self.command)
+    }
+
+    /// Sends a signal to each of `processes` that is not in `group`.
+    fn send_outside(&self, group: Option<Pid>, processes: &[Process], signal: Signal) {
+        let deadline = Instant::now() + MAX_WAIT_FOR_PARENTS;
+        for process in outside(group, processes) {
+            if signal == Signal::TSTP {
+                self.wait_for_parent(process, deadline);
+            }
+            let _ = kill_process(process.pid, signal);
         }
     }
 
@@ -258,11 +302,8 @@ impl Processes {
     }
 }
 
-/// Sends a signal to each of `processes` that is not in `group`.
-fn send_outside(group: Pid, processes: &[Process], signal: Signal) {
-    for process in processes {
-        if process.group != Some(group) {
-            let _ = kill_process(process.pid, signal);
-        }
-    }
+/// Returns each of `processes` that is not in `group`.
+fn outside(group: Option<Pid>, processes: &[Process]) -> impl DoubleEndedIterator<Item = &Process> {
+    let is_outside = move |process: &&Process| group.is_none() || process.group != group;
+    processes.iter().filter(is_outside)
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
 use nix::sys::signal::{SigSet, SigmaskHow};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 use tokio::signal::unix::{self, SignalKind};
 
 /// The catchable signals that suspend a process by default.
@@ -46,7 +46,7 @@ static WAS_SIGPIPE_IGNORED: AtomicBool = AtomicBool::new(false);
 #[cfg(target_os = "linux")]
 #[ctor::ctor]
 fn remember_sigpipe() {
-    let is_ignored = Ignored::now().contains(Signal::PIPE);
+    let is_ignored = Mask::ignored().contains(Signal::PIPE);
     WAS_SIGPIPE_IGNORED.store(is_ignored, Ordering::Relaxed);
 }
 
@@ -71,7 +71,7 @@ impl Signals {
     /// Installs handlers for additional signals. A signal that is already ignored stays ignored,
     /// both here and in the command, so that `nohup` works.
     pub(crate) fn catch(&mut self, signals: &[Signal]) -> io::Result<()> {
-        let ignored = Ignored::now();
+        let ignored = Mask::ignored();
         for &signal in signals {
             if !ignored.contains(signal) {
                 let caught = unix::signal(SignalKind::from_raw(signal.as_raw()))?;
@@ -131,15 +131,25 @@ pub(crate) fn while_blocked<T>(step: impl FnOnce() -> io::Result<T>) -> io::Resu
     result
 }
 
-/// A bit mask of the signals that this process ignores. It is read from Linux's `/proc` to avoid
-/// `unsafe`, and is empty on other systems.
-struct Ignored(u128);
+/// Returns whether `signal` is known to have been sent to a process that has not handled it yet.
+pub(crate) fn is_pending(pid: Pid, signal: Signal) -> bool {
+    Mask::read(&format!("/proc/{pid}/status"), "ShdPnd:").contains(signal)
+}
 
-impl Ignored {
-    fn now() -> Self {
-        let status = fs::read("/proc/self/status").unwrap_or_default();
+/// A set of signals. It is read from Linux's `/proc` to avoid `unsafe`, and is empty on other
+/// systems.
+struct Mask(u128);
+
+impl Mask {
+    /// Returns the signals that this process ignores.
+    fn ignored() -> Self {
+        Self::read("/proc/self/status", "SigIgn:")
+    }
+
+    fn read(path: &str, field: &str) -> Self {
+        let status = fs::read(path).unwrap_or_default();
         let status = String::from_utf8_lossy(&status);
-        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+        let mask = status.lines().find_map(|line| line.strip_prefix(field));
         let mask = mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
         Self(mask.unwrap_or(0))
     }

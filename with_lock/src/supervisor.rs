@@ -13,9 +13,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::exit::print_diagnostic;
 use crate::heartbeat::Heartbeat;
-use crate::job::Job;
+use crate::job::{Change, Job};
 use crate::name::quoted;
 use crate::processes::Group;
+use crate::resumption::Resumption;
 use crate::signals::{STOPPING, Signals};
 use crate::watcher::POLL_INTERVAL;
 
@@ -40,8 +41,8 @@ pub(crate) struct Supervisor<'a> {
     next_heartbeat: Instant,
     /// When we told the job to terminate, and how long it has to do so.
     grace: Option<(Instant, Duration)>,
-    /// Whether to send `SIGCONT` to the job as soon as a heartbeat lets it run.
-    should_resume: bool,
+    /// Advances with each heartbeat that lets the job run.
+    resumption: Option<Resumption>,
     /// Whether we have forwarded a terminating signal to the job.
     is_signalled: bool,
     /// When we first noticed that the command had exited while other processes of the job were
@@ -64,7 +65,7 @@ impl<'a> Supervisor<'a> {
             ttl,
             next_heartbeat: Instant::now(),
             grace: None,
-            should_resume: false,
+            resumption: None,
             is_signalled: false,
             leftovers_since: None,
             has_reported_leftover: false,
@@ -112,7 +113,7 @@ impl<'a> Supervisor<'a> {
                         self.forward_signal(signal);
                     }
                 }
-                () = self.job.changed() => {}
+                change = self.job.changed() => self.handle_change(change),
             }
         }
     }
@@ -134,6 +135,10 @@ impl<'a> Supervisor<'a> {
         // handled it. Check for pending signals before we treat this as a normal exit.
         while let Ok(signal) = timeout(SIGNAL_DELIVERY, self.signals.next()).await {
             self.forward_signal(signal);
+        }
+        // The watcher may have suspended the command's background processes after it had exited.
+        if let Ok(change) = timeout(Duration::ZERO, self.job.changed()).await {
+            self.handle_change(change);
         }
         (!self.is_signalled).then_some(status)
     }
@@ -179,8 +184,14 @@ impl<'a> Supervisor<'a> {
             tokio::select! {
                 () = sleep_until(self.next_heartbeat) => self.send_heartbeat(),
                 signal = self.signals.next() => self.forward_signal(signal),
-                () = self.job.changed() => {}
+                change = self.job.changed() => self.handle_change(change),
             }
+        }
+    }
+
+    fn handle_change(&mut self, change: Change) {
+        if change == Change::Suspension {
+            self.resume();
         }
     }
 
@@ -212,7 +223,9 @@ impl<'a> Supervisor<'a> {
             () = self.signals.wait_for(Signal::CONT) => false,
             is_suspended = self.job.suspend() => is_suspended,
         };
-        if is_suspended {
+        // Suspending the job blocks this thread for a moment, in which `SIGCONT` may have arrived.
+        let continued = self.signals.wait_for(Signal::CONT);
+        if timeout(SIGNAL_DELIVERY, continued).await.is_err() && is_suspended {
             let _ = kill_process(getpid(), Signal::STOP);
         }
         self.resume();
@@ -220,7 +233,7 @@ impl<'a> Supervisor<'a> {
 
     /// Resumes the job, either now or as soon as it is allowed to run.
     fn resume(&mut self) {
-        self.should_resume = true;
+        self.resumption = Some(Resumption::Requested);
         self.send_heartbeat();
     }
 
@@ -232,10 +245,15 @@ impl<'a> Supervisor<'a> {
         // Send the heartbeat before `SIGCONT`. Otherwise, if we were stopped in between, the watcher
         // would believe that a running job is still suspended.
         self.job.send_heartbeat(heartbeat);
-        self.next_heartbeat = Instant::now() + heartbeat.time_to_next(self.ttl);
-        if self.should_resume && !heartbeat.time_to_run(self.ttl).is_zero() {
-            self.should_resume = false;
-            self.job.processes.send(Signal::CONT);
+        let mut pause = heartbeat.time_to_next(self.ttl);
+        if !heartbeat.time_to_run(self.ttl).is_zero()
+            && let Some(resumption) = self.resumption.take()
+        {
+            self.resumption = resumption.advance(&self.job.processes);
         }
+        if let Some(resumption) = &self.resumption {
+            pause = pause.min(resumption.pause());
+        }
+        self.next_heartbeat = Instant::now() + pause;
     }
 }

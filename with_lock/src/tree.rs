@@ -10,7 +10,7 @@ use rustix::process::{Pid, getpid};
 #[derive(Clone, Copy)]
 pub(crate) struct Process {
     pub(crate) pid: Pid,
-    parent: Pid,
+    pub(crate) parent: Pid,
     /// The process group, or `None` if the group belongs to another PID namespace.
     pub(crate) group: Option<Pid>,
     state: State,

@@ -7,7 +7,7 @@
 //!
 //! * If with_lock dies, the watcher terminates the job before the lease expires.
 //! * If with_lock stops sending heartbeats, for example after `SIGSTOP`, the watcher suspends the
-//!   job until a heartbeat lets it run again. This is a last resort, because the job can notice:
+//!   job until with_lock resumes it. This is a last resort, because the job can notice:
 //!   su(1) stops itself when its child stops, and a shell with job control moves on. While
 //!   with_lock is running, the watcher therefore leaves the end of the lease to it.
 //! * with_lock kills the watcher when it no longer needs it.
@@ -97,7 +97,6 @@ impl Watcher {
         };
 
         let mut silence = pin!(self.until_unresponsive(with_lock, heartbeat));
-        let mut is_frozen = false;
         // Every heartbeat sets the timer again, even if we have already suspended the job, because
         // with_lock may have resumed the job after sending it.
         let mut is_timer_set = true;
@@ -109,15 +108,11 @@ impl Watcher {
                     heartbeat = next;
                     silence.set(self.until_unresponsive(with_lock, heartbeat));
                     is_timer_set = true;
-                    if is_frozen && !heartbeat.time_to_run(self.ttl).is_zero() {
-                        job.processes.send(Signal::CONT);
-                        is_frozen = false;
-                    }
                 }
                 () = &mut silence, if is_timer_set => {
-                    job.processes.freeze();
+                    job.processes.freeze(heartbeat.time_to_run(self.ttl) / 2);
+                    channel.send_report(&Report::Suspended);
                     is_timer_set = false;
-                    is_frozen = true;
                 }
                 report = job.next_report(), if !job.has_ended => channel.send_report(&report),
                 signal = signals.next() => forward(signal, with_lock),
@@ -226,7 +221,7 @@ impl WatchedJob {
             let deadline = Instant::now() + grace;
             self.processes.forward_signal(Signal::TERM);
             // A suspended process cannot handle the signal until it is resumed.
-            self.processes.send(Signal::CONT);
+            self.processes.resume();
             if timeout_at(deadline, self.wait_for_all()).await.is_ok() {
                 return "terminated";
             }

@@ -1,0 +1,91 @@
+//! Resumes a suspended job, including the wrappers that stop themselves again.
+//!
+//! Programs such as su(1), sudo(8) and script(1) stop themselves when their child stops, and rely on
+//! their own parent to resume them. If we suspend such a wrapper before it has reacted to its child,
+//! it only reacts after our `SIGCONT`, and the job would hang. Resuming the child first does not
+//! prevent that, because script(1) acts on a `SIGCHLD` that is already pending.
+//!
+//! We therefore watch each parent until it has had its chance to react, and resume it again if it
+//! stops. Watching for any longer would also resume a process that the user stops on purpose.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::Instant;
+
+use crate::processes::Processes;
+use crate::signals;
+use crate::tree::{self, Process, State};
+
+const MIN_PAUSE: Duration = Duration::from_millis(5);
+/// How long to watch a parent that is always busy, or that leaves `SIGCHLD` pending.
+const MAX_WATCH: Duration = Duration::from_secs(2);
+
+/// The progress of resuming a job.
+pub(crate) enum Resumption {
+    /// The job has not been sent `SIGCONT` yet.
+    Requested,
+    /// The job has been resumed, but `parents` may still stop themselves.
+    Watching {
+        parents: HashSet<Pid>,
+        since: Instant,
+    },
+}
+
+impl Resumption {
+    /// Takes the next step, and returns `None` if that was the last one. Only call this while the
+    /// job is allowed to run.
+    pub(crate) fn advance(self, processes: &Processes) -> Option<Self> {
+        let (parents, since) = match self {
+            Self::Requested => (parents_among(&processes.resume()), Instant::now()),
+            Self::Watching { parents, since } => {
+                (resume_wrappers(&parents, &processes.find()?), since)
+            }
+        };
+        let is_done = parents.is_empty() || since.elapsed() >= MAX_WATCH;
+        (!is_done).then_some(Self::Watching { parents, since })
+    }
+
+    /// Returns how long to wait before the next step. Most wrappers react immediately, and each
+    /// step scans `/proc`, so the pauses grow.
+    pub(crate) fn pause(&self) -> Duration {
+        match self {
+            Self::Requested => Duration::MAX,
+            Self::Watching { since, .. } => (since.elapsed() / 2).max(MIN_PAUSE),
+        }
+    }
+}
+
+fn parents_among(job: &[Process]) -> HashSet<Pid> {
+    let parents: HashSet<Pid> = job.iter().map(|process| process.parent).collect();
+    let pids = job.iter().map(|process| process.pid);
+    pids.filter(|pid| parents.contains(pid)).collect()
+}
+
+/// Resumes each of `parents` that is stopped although its children are not. Returns the ones that
+/// still have to be watched.
+fn resume_wrappers(parents: &HashSet<Pid>, job: &[Process]) -> HashSet<Pid> {
+    let mut unsettled = HashSet::new();
+    // Visit children first, because a wrapper's parent may be another wrapper.
+    for process in job.iter().rev().filter(|it| parents.contains(&it.pid)) {
+        let children = job.iter().filter(|child| child.parent == process.pid);
+        let mut children = children.map(|child| child.pid);
+        if is_stopped(process.pid) && !children.clone().any(is_stopped) {
+            let _ = kill_process(process.pid, Signal::CONT);
+        }
+        if children.any(|child| unsettled.contains(&child)) || !has_settled(process.pid) {
+            unsettled.insert(process.pid);
+        }
+    }
+    unsettled
+}
+
+fn is_stopped(pid: Pid) -> bool {
+    tree::state(pid) == Some(State::Stopped)
+}
+
+/// Returns whether a process has received the news of its children, and has gone back to sleep.
+fn has_settled(pid: Pid) -> bool {
+    !signals::is_pending(pid, Signal::CHILD) && tree::state(pid) == Some(State::Asleep)
+}
