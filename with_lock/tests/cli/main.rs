@@ -21,3 +21,4 @@ mod terminal;
 mod user_input;
 mod warnings;
 mod whole_job;
+mod wrappers;
