@@ -8,7 +8,7 @@
 //! We therefore watch each parent until it has had its chance to react, and resume it again if it
 //! stops. Watching for any longer would also resume a process that the user stops on purpose.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -19,18 +19,21 @@ use crate::signals;
 use crate::tree::{self, Process, State};
 
 const MIN_PAUSE: Duration = Duration::from_millis(5);
-/// How long to watch a parent that is always busy, or that leaves `SIGCHLD` pending.
+const MAX_PAUSE: Duration = Duration::from_millis(250);
+/// How long to watch a parent that gets no CPU time, or that leaves `SIGCHLD` pending.
 const MAX_WATCH: Duration = Duration::from_secs(2);
+/// The CPU time, in clock ticks, within which a wrapper reacts to its child.
+const TICKS_TO_REACT: u64 = 2;
+
+/// The parents that may still stop themselves, with their CPU time when they were last resumed.
+type Parents = HashMap<Pid, u64>;
 
 /// The progress of resuming a job.
 pub(crate) enum Resumption {
     /// The job has not been sent `SIGCONT` yet.
     Requested,
     /// The job has been resumed, but `parents` may still stop themselves.
-    Watching {
-        parents: HashSet<Pid>,
-        since: Instant,
-    },
+    Watching { parents: Parents, since: Instant },
 }
 
 impl Resumption {
@@ -52,30 +55,37 @@ impl Resumption {
     pub(crate) fn pause(&self) -> Duration {
         match self {
             Self::Requested => Duration::MAX,
-            Self::Watching { since, .. } => (since.elapsed() / 2).max(MIN_PAUSE),
+            Self::Watching { since, .. } => (since.elapsed() / 2).clamp(MIN_PAUSE, MAX_PAUSE),
         }
     }
 }
 
-fn parents_among(job: &[Process]) -> HashSet<Pid> {
-    let parents: HashSet<Pid> = job.iter().map(|process| process.parent).collect();
-    let pids = job.iter().map(|process| process.pid);
-    pids.filter(|pid| parents.contains(pid)).collect()
+fn parents_among(job: &[Process]) -> Parents {
+    let pids: HashSet<Pid> = job.iter().map(|process| process.parent).collect();
+    let parents = job.iter().filter(|process| pids.contains(&process.pid));
+    parents
+        .map(|parent| (parent.pid, parent.cpu_ticks))
+        .collect()
 }
 
 /// Resumes each of `parents` that is stopped although its children are not. Returns the ones that
 /// still have to be watched.
-fn resume_wrappers(parents: &HashSet<Pid>, job: &[Process]) -> HashSet<Pid> {
-    let mut unsettled = HashSet::new();
+fn resume_wrappers(parents: &Parents, job: &[Process]) -> Parents {
+    let mut unsettled = Parents::new();
     // Visit children first, because a wrapper's parent may be another wrapper.
-    for process in job.iter().rev().filter(|it| parents.contains(&it.pid)) {
+    for process in job.iter().rev() {
+        let Some(&resumed_at) = parents.get(&process.pid) else {
+            continue;
+        };
         let children = job.iter().filter(|child| child.parent == process.pid);
         let mut children = children.map(|child| child.pid);
         if is_stopped(process.pid) && !children.clone().any(is_stopped) {
             let _ = kill_process(process.pid, Signal::CONT);
-        }
-        if children.any(|child| unsettled.contains(&child)) || !has_settled(process.pid) {
-            unsettled.insert(process.pid);
+            unsettled.insert(process.pid, process.cpu_ticks);
+        } else if children.any(|child| unsettled.contains_key(&child))
+            || !has_settled(process, resumed_at)
+        {
+            unsettled.insert(process.pid, resumed_at);
         }
     }
     unsettled
@@ -85,7 +95,12 @@ fn is_stopped(pid: Pid) -> bool {
     tree::state(pid) == Some(State::Stopped)
 }
 
-/// Returns whether a process has received the news of its children, and has gone back to sleep.
-fn has_settled(pid: Pid) -> bool {
-    !signals::is_pending(pid, Signal::CHILD) && tree::state(pid) == Some(State::Asleep)
+/// Returns whether a parent has received the news of its children, and has since gone back to sleep
+/// or to other work.
+fn has_settled(parent: &Process, resumed_at: u64) -> bool {
+    !signals::is_pending(parent.pid, Signal::CHILD)
+        && match tree::state(parent.pid) {
+            Some(State::Busy) => parent.cpu_ticks >= resumed_at + TICKS_TO_REACT,
+            state => state == Some(State::Asleep),
+        }
 }

@@ -14,6 +14,8 @@ pub(crate) struct Process {
     /// The process group, or `None` if the group belongs to another PID namespace.
     pub(crate) group: Option<Pid>,
     state: State,
+    /// The CPU time that the process has used, in clock ticks of usually 10 ms.
+    pub(crate) cpu_ticks: u64,
 }
 
 /// What a process is doing.
@@ -91,7 +93,7 @@ impl Process {
     }
 
     /// Parses `/proc/PID/stat`, which has the format `PID (NAME) STATE PARENT GROUP …`. `NAME` can
-    /// contain spaces and parentheses.
+    /// contain spaces and parentheses. The 14th and 15th fields are the user and the system time.
     fn read(pid: Pid) -> Option<Self> {
         let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
@@ -107,6 +109,7 @@ impl Process {
             parent: parse_pid(fields.next()?)?,
             group: parse_pid(fields.next()?),
             state,
+            cpu_ticks: fields.skip(8).take(2).flat_map(str::parse::<u64>).sum(),
         })
     }
 }

@@ -41,6 +41,8 @@ const ROOT_WRAPPERS: [&str; 2] = [
     "su nobody -s /bin/sh -c ./worker",
     "su nobody -s /bin/sh -c 'timeout 1h ./worker; true'",
 ];
+/// How long to look out for a `SIGCONT` that must not come. This is longer than a heartbeat takes.
+const OBSERVATION: Duration = Duration::from_millis(1500);
 
 /// A run whose link to Redis can be interrupted.
 struct Scene {
@@ -266,11 +268,29 @@ fn a_process_that_the_user_has_stopped_stays_stopped() {
     scene.signal("with_lock.pid", Signal::STOP);
     scene.until_stopped("with_lock.pid");
     scene.signal("with_lock.pid", Signal::CONT);
-    // Look out for a `SIGCONT` that must not come, for longer than a heartbeat takes.
-    thread::sleep(Duration::from_millis(1500));
+    thread::sleep(OBSERVATION);
     assert_eq!(scene.state("pid"), Some('T'));
     scene.let_worker_finish();
     scene.signal("pid", Signal::CONT);
+    scene.assert_ends(0, "finished");
+}
+
+#[test]
+fn a_busy_parent_that_the_user_stops_after_a_resumption_stays_stopped() {
+    let command =
+        "sh -c './worker & echo $$ >parent.pid; while [ ! -e done -a -e run ]; do :; done; wait'";
+    let scene = Scene::start("--ttl 1h", command);
+    scene.suspend(Signal::TSTP);
+    scene.signal("with_lock.pid", Signal::CONT);
+    for _ in 0..5 {
+        scene.until_more_steps();
+    }
+    scene.signal("parent.pid", Signal::STOP);
+    scene.until_stopped("parent.pid");
+    thread::sleep(OBSERVATION);
+    assert_eq!(scene.state("parent.pid"), Some('T'));
+    scene.let_worker_finish();
+    scene.signal("parent.pid", Signal::CONT);
     scene.assert_ends(0, "finished");
 }
 
