@@ -49,6 +49,11 @@ impl Heartbeat {
         }
     }
 
+    /// Returns whether the lease has at most two regular heartbeats left.
+    pub(crate) fn is_near_end(self, ttl: Duration) -> bool {
+        self.lease_left() <= interval(ttl) * 2
+    }
+
     /// Returns the longest time for which this heartbeat lets the job keep running.
     pub(crate) fn time_to_run(self, ttl: Duration) -> Duration {
         match self {

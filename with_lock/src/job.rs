@@ -48,7 +48,8 @@ impl Job {
     ) -> io::Result<Self> {
         // Adopt the job's processes if the watcher dies, so that we can still find them.
         tree::become_subreaper();
-        let inherited = tree::descendants(getpid(), |_| false).unwrap_or_default();
+        let inherited =
+            tree::descendants(getpid(), tree::all_pids().into_iter().flatten(), |_| false);
         let (mut channel, socket) = Channel::open()?;
 
         let mut command = watcher.command();

@@ -83,6 +83,8 @@ pub(crate) struct Processes {
     root: Pid,
     /// Descendants of `root` that are not part of the job.
     excluded: Vec<Pid>,
+    /// Processes that scans [can skip](Self::note_strangers).
+    strangers: HashSet<Pid>,
 }
 
 impl Processes {
@@ -93,6 +95,7 @@ impl Processes {
             group,
             root: watcher,
             excluded: Vec::new(),
+            strangers: HashSet::new(),
         }
     }
 
@@ -117,6 +120,24 @@ impl Processes {
     pub(crate) fn adopt(&mut self, excluded: Vec<Pid>) {
         self.root = getpid();
         self.excluded = excluded;
+    }
+
+    /// Makes scans skip the processes that are outside the job now. Does nothing if they already do.
+    ///
+    /// On a host with many processes, a full scan takes longer than the key outlives the lease. PIDs
+    /// are reused, so call [`Self::forget_strangers`] soon.
+    pub(crate) fn note_strangers(&mut self) {
+        if self.strangers.is_empty() {
+            let mut strangers: HashSet<Pid> = tree::all_pids().into_iter().flatten().collect();
+            for process in self.find().unwrap_or_default() {
+                strangers.remove(&process.pid);
+            }
+            self.strangers = strangers;
+        }
+    }
+
+    pub(crate) fn forget_strangers(&mut self) {
+        self.strangers.clear();
     }
 
     pub(crate) fn any_exists(&self) -> bool {
@@ -185,9 +206,7 @@ impl Processes {
             return self.send_without_search(signal);
         }
         // Skip the job of a nested with_lock, which forwards the signal itself.
-        let found = tree::descendants(self.root, |pid| {
-            self.excluded.contains(&pid) || tree::is_named(pid, WATCHER)
-        });
+        let found = self.find_except(|pid| tree::is_named(pid, WATCHER));
         let is_typed = matches!(signal, Signal::INT | Signal::QUIT | Signal::TSTP);
         if is_typed && self.group.gets_terminal_signals() {
             // The terminal has already sent the signal to every process in our group.
@@ -249,7 +268,14 @@ impl Processes {
     /// Returns the job's processes, with parents before their children, or `None` if we cannot list
     /// them.
     pub(crate) fn find(&self) -> Option<Vec<Process>> {
-        tree::descendants(self.root, |pid| self.excluded.contains(&pid))
+        self.find_except(|_| false)
+    }
+
+    /// Like [`Self::find`], but leaves out each `skipped` process and its descendants.
+    fn find_except(&self, skipped: impl Fn(Pid) -> bool) -> Option<Vec<Process>> {
+        let candidates = tree::all_pids()?.filter(|pid| !self.strangers.contains(pid));
+        let excluded = |pid| self.excluded.contains(&pid) || skipped(pid);
+        Some(tree::descendants(self.root, candidates, excluded))
     }
 
     /// Sends a signal to the processes in `found`. If we cannot list processes, `found` is `None`,
@@ -306,4 +332,31 @@ impl Processes {
 fn outside(group: Option<Pid>, processes: &[Process]) -> impl DoubleEndedIterator<Item = &Process> {
     let is_outside = move |process: &&Process| group.is_none() || process.group != group;
     processes.iter().filter(is_outside)
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::process::{Child, Command};
+
+    use super::*;
+
+    fn sleeper() -> Child {
+        Command::new("sleep").arg("30").spawn().unwrap()
+    }
+
+    #[test]
+    fn a_scan_that_skips_strangers_finds_old_and_new_processes() {
+        let old = sleeper();
+        let mut processes = Processes::new(getpid(), Pid::from_child(&old), Group::Foreground);
+        processes.note_strangers();
+        assert!(processes.strangers.contains(&getpid()));
+        let new = sleeper();
+        let found = processes.find().unwrap();
+        for mut child in [old, new] {
+            let pid = Pid::from_child(&child);
+            child.kill().unwrap();
+            child.wait().unwrap();
+            assert!(found.iter().any(|process| process.pid == pid));
+        }
+    }
 }

@@ -7,12 +7,12 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use nix::unistd::{getpgrp, getsid};
-use redlease::LockGuard;
+use redlease::{LockGuard, LostReason};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::exit::print_diagnostic;
-use crate::heartbeat::Heartbeat;
+use crate::heartbeat::{Heartbeat, min_silence};
 use crate::job::{Change, Job};
 use crate::name::quoted;
 use crate::processes::Group;
@@ -104,6 +104,7 @@ impl<'a> Supervisor<'a> {
                 interruption = &mut too_long => return Err(interruption),
                 () = sleep_until(self.next_heartbeat) => {
                     self.send_heartbeat();
+                    self.prepare_for_loss();
                     self.report_leftover();
                 }
                 signal = self.signals.next() => {
@@ -115,6 +116,15 @@ impl<'a> Supervisor<'a> {
                 }
                 change = self.job.changed() => self.handle_change(change),
             }
+        }
+    }
+
+    /// If the lease is about to end, makes sure that we can signal the job without a slow scan.
+    fn prepare_for_loss(&mut self) {
+        if self.heartbeat().is_near_end(self.ttl) {
+            self.job.processes.note_strangers();
+        } else {
+            self.job.processes.forget_strangers();
         }
     }
 
@@ -165,7 +175,13 @@ impl<'a> Supervisor<'a> {
     /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "terminated"
     /// or "killed", for use in a message.
     pub(crate) async fn stop(&mut self, grace: Duration) -> &'static str {
+        // The key expires in a moment. `SIGSTOP` is the quickest way to keep the job from taking
+        // another step, and nothing can react to it before it is killed.
+        if grace.is_zero() && self.guard.lost_reason() == Some(LostReason::Expired) {
+            self.job.processes.freeze(Duration::ZERO);
+        }
         self.job.processes.forward_signal(Signal::TERM);
+        self.job.processes.forget_strangers();
         self.grace = Some((Instant::now(), grace));
         // A suspended process cannot handle the signal until it is resumed.
         self.resume();
@@ -218,10 +234,16 @@ impl<'a> Supervisor<'a> {
         if self.job.processes.group() == Group::Foreground && getsid(None) == Ok(getpgrp()) {
             return;
         }
-        let is_suspended = tokio::select! {
-            biased;
-            () = self.signals.wait_for(Signal::CONT) => false,
-            is_suspended = self.job.suspend() => is_suspended,
+        // We send no heartbeats while the job reacts to `SIGTSTP`, so only give it that chance if the
+        // watcher would step in before the lease ends.
+        let is_suspended = if self.heartbeat().time_to_run(self.ttl) < min_silence(self.ttl) {
+            self.job.processes.freeze(Duration::ZERO)
+        } else {
+            tokio::select! {
+                biased;
+                () = self.signals.wait_for(Signal::CONT) => false,
+                is_suspended = self.job.suspend() => is_suspended,
+            }
         };
         // Suspending the job blocks this thread for a moment, in which `SIGCONT` may have arrived.
         let continued = self.signals.wait_for(Signal::CONT);
@@ -237,11 +259,15 @@ impl<'a> Supervisor<'a> {
         self.send_heartbeat();
     }
 
-    fn send_heartbeat(&mut self) {
+    fn heartbeat(&self) -> Heartbeat {
         let grace_left = self.grace.map_or(Duration::ZERO, |(since, grace)| {
             grace.saturating_sub(since.elapsed())
         });
-        let heartbeat = Heartbeat::new(self.guard, self.ttl, grace_left);
+        Heartbeat::new(self.guard, self.ttl, grace_left)
+    }
+
+    fn send_heartbeat(&mut self) {
+        let heartbeat = self.heartbeat();
         // Send the heartbeat before `SIGCONT`. Otherwise, if we were stopped in between, the watcher
         // would believe that a running job is still suspended.
         self.job.send_heartbeat(heartbeat);

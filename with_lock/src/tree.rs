@@ -38,10 +38,23 @@ pub(crate) fn become_subreaper() {
     let _ = rustix::process::set_child_subreaper(Some(getpid()));
 }
 
-/// Returns the descendants of `root`, with parents before their children, and skips the subtree of
-/// any `excluded` process. Returns `None` if processes cannot be listed on this system.
-pub(crate) fn descendants(root: Pid, excluded: impl Fn(Pid) -> bool) -> Option<Vec<Process>> {
-    let mut others = all()?;
+/// Returns the PIDs of all processes, or `None` if processes cannot be listed on this system.
+pub(crate) fn all_pids() -> Option<impl Iterator<Item = Pid>> {
+    if !is_supported() {
+        return None;
+    }
+    let entries = fs::read_dir("/proc").ok()?;
+    Some(entries.filter_map(|entry| parse_pid(entry.ok()?.file_name().to_str()?)))
+}
+
+/// Returns the descendants of `root` among `candidates`, with parents before their children, and
+/// skips the subtree of any `excluded` process. This reads a file for each candidate.
+pub(crate) fn descendants(
+    root: Pid,
+    candidates: impl Iterator<Item = Pid>,
+    excluded: impl Fn(Pid) -> bool,
+) -> Vec<Process> {
+    let mut others: Vec<Process> = candidates.filter_map(Process::read).collect();
     let mut found = Vec::new();
     let mut parents = vec![root];
     while let Some(parent) = parents.pop() {
@@ -52,7 +65,7 @@ pub(crate) fn descendants(root: Pid, excluded: impl Fn(Pid) -> bool) -> Option<V
             }
         }
     }
-    Some(found)
+    found
 }
 
 /// Returns whether processes can be listed on this system.
@@ -75,15 +88,6 @@ pub(crate) fn state(pid: Pid) -> Option<State> {
 pub(crate) fn is_named(pid: Pid, name: &str) -> bool {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.split(|&byte| byte == 0).next() == Some(name.as_bytes())
-}
-
-fn all() -> Option<Vec<Process>> {
-    if !is_supported() {
-        return None;
-    }
-    let entries = fs::read_dir("/proc").ok()?;
-    let pids = entries.filter_map(|entry| parse_pid(entry.ok()?.file_name().to_str()?));
-    Some(pids.filter_map(Process::read).collect())
 }
 
 impl Process {

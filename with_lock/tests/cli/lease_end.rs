@@ -134,14 +134,14 @@ fn p1_a_job_is_suspended_in_time_if_with_lock_is_stopped_at_the_end_of_an_outage
 #[test]
 fn p1_without_a_grace_period_a_job_takes_no_step_after_an_outage() {
     thread::scope(|scope| {
-        for is_stopped_at_the_last_moment in [false, true] {
+        for last_signal in [None, Some(Signal::STOP), Some(Signal::TSTP)] {
             scope.spawn(move || {
                 // The lease ends 152 ms before the key expires.
-                let scene = Scene::start("--ttl 15s --grace 0", STUBBORN);
+                let scene = Scene::start("--ttl 15s --grace 0", "trap '' TERM TSTP");
                 scene.link.hold();
                 eventually_blocking("the lease has almost ended", || scene.millis_left() < 190);
-                if is_stopped_at_the_last_moment {
-                    scene.running.signal(Signal::STOP);
+                if let Some(signal) = last_signal {
+                    scene.running.signal(signal);
                 }
                 scene.next_holder();
                 scene.assert_no_late_steps();
