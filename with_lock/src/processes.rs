@@ -265,9 +265,14 @@ impl Processes {
         }
     }
 
+    /// Returns those of `pids` that are still part of the job, with parents before their children.
+    pub(crate) fn find_among(&self, pids: Vec<Pid>) -> Vec<Process> {
+        tree::descendants(self.root, pids.into_iter(), |_| false)
+    }
+
     /// Returns the job's processes, with parents before their children, or `None` if we cannot list
     /// them.
-    pub(crate) fn find(&self) -> Option<Vec<Process>> {
+    fn find(&self) -> Option<Vec<Process>> {
         self.find_except(|_| false)
     }
 

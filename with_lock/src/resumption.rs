@@ -18,7 +18,7 @@ use crate::processes::Processes;
 use crate::signals;
 use crate::tree::{self, Process, State};
 
-const MIN_PAUSE: Duration = Duration::from_millis(5);
+const MIN_PAUSE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// How long to watch a parent that gets no CPU time, or that leaves `SIGCHLD` pending.
 const MAX_WATCH: Duration = Duration::from_secs(2);
@@ -32,26 +32,46 @@ type Parents = HashMap<Pid, u64>;
 pub(crate) enum Resumption {
     /// The job has not been sent `SIGCONT` yet.
     Requested,
-    /// The job has been resumed, but `parents` may still stop themselves.
-    Watching { parents: Parents, since: Instant },
+    /// The processes in `resumed` have been sent `SIGCONT`, but `parents` may still stop themselves.
+    Watching {
+        resumed: Vec<Pid>,
+        parents: Parents,
+        since: Instant,
+    },
 }
 
 impl Resumption {
     /// Takes the next step, and returns `None` if that was the last one. Only call this while the
     /// job is allowed to run.
     pub(crate) fn advance(self, processes: &Processes) -> Option<Self> {
-        let (parents, since) = match self {
-            Self::Requested => (parents_among(&processes.resume()), Instant::now()),
-            Self::Watching { parents, since } => {
-                (resume_wrappers(&parents, &processes.find()?), since)
+        let (job, parents, since) = match self {
+            Self::Requested => {
+                let job = processes.resume();
+                let parents = parents_among(&job);
+                (job, parents, Instant::now())
+            }
+            Self::Watching {
+                resumed,
+                parents,
+                since,
+            } => {
+                // Avoid a full scan, because script(1) misses the exit of its child while it is
+                // stopped.
+                let job = processes.find_among(resumed);
+                let parents = resume_wrappers(&parents, &job);
+                (job, parents, since)
             }
         };
         let is_done = parents.is_empty() || since.elapsed() >= MAX_WATCH;
-        (!is_done).then_some(Self::Watching { parents, since })
+        (!is_done).then(|| Self::Watching {
+            resumed: job.iter().map(|process| process.pid).collect(),
+            parents,
+            since,
+        })
     }
 
-    /// Returns how long to wait before the next step. Most wrappers react immediately, and each
-    /// step scans `/proc`, so the pauses grow.
+    /// Returns how long to wait before the next step. Most wrappers react immediately, so the pauses
+    /// grow.
     pub(crate) fn pause(&self) -> Duration {
         match self {
             Self::Requested => Duration::MAX,

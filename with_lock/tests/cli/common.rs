@@ -59,19 +59,18 @@ fn stop_inheriting_ignored_signals() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        for signal in ignored_in(&status) {
+        for signal in signals_in(&status, "SigIgn:") {
             signal_hook::flag::register(signal, Arc::default())
                 .expect("the ignored signal should be catchable");
         }
     });
 }
 
-/// Returns the ignored signals listed in the text of `/proc/PID/status`, excluding real-time
-/// signals.
-pub(crate) fn ignored_in(status: &str) -> Vec<i32> {
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+/// Returns the signals that a field of `/proc/PID/status` lists, excluding real-time signals.
+pub(crate) fn signals_in(status: &str, field: &str) -> Vec<i32> {
+    let mask = status.lines().find_map(|line| line.strip_prefix(field));
     let mask = u128::from_str_radix(mask.unwrap_or("0").trim(), 16)
-        .expect("SigIgn should be a hexadecimal mask");
+        .expect("the field should be a hexadecimal mask");
     (1..32)
         .filter(|signal| mask >> (signal - 1) & 1 == 1)
         .collect()

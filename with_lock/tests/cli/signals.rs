@@ -6,7 +6,7 @@ use rustix::process::{Pid, Signal};
 use testkit::{Server, eventually_blocking};
 
 use crate::common::{
-    PROGRAM, Running, ask, end_of, eventually_waiting, ignored_in, keys_left, on_server, state,
+    PROGRAM, Running, ask, end_of, eventually_waiting, keys_left, on_server, signals_in, state,
     with_lock,
 };
 
@@ -107,7 +107,7 @@ fn the_command_ignores_the_signals_that_were_ignored_and_no_others() {
     let ignored_after = |option: &str| {
         let end = end_of(via_env(&server, option).args(["--", "cat", "/proc/self/status"]));
         assert_eq!(end.code, Some(0), "{end:?}");
-        ignored_in(&end.stdout)
+        signals_in(&end.stdout, "SigIgn:")
     };
     assert_eq!(ignored_after("--default-signal"), [0; 0]);
     for signal in [Signal::PIPE, Signal::TSTP, Signal::TTOU, Signal::INT] {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustix::process::{Signal, geteuid, kill_process};
 use testkit::{Proxy, Server, eventually_blocking, report_skip};
 
-use crate::common::{End, PROGRAM, Running, as_pid, ask, shell, state, write_script};
+use crate::common::{End, PROGRAM, Running, as_pid, ask, shell, signals_in, state, write_script};
 use crate::terminal::terminal;
 
 /// Takes steps until the file `done` exists or its directory is removed. After `SIGTERM`, it needs
@@ -22,20 +22,20 @@ mkfifo silent; exec 3<>silent
 trap 'echo continued >>log' CONT
 trap 'echo hangup >>log' HUP
 trap 'trap "" TERM; for step in {1..6}; do read -t 0.05 -u 3; done; echo tidied >>log; exit' TERM
-echo $$ >pid
+echo $$ >pid; echo $PPID >parent.pid
 while [ ! -e done ] && echo step >>log; do read -t 0.02 -u 3; done
 echo finished >>log
 "#;
 
 /// Stops itself when its child stops.
-const SCRIPT: &str = "script --quiet --return --command ./worker /dev/null";
+const SCRIPT: &str = "script --quiet --return --command 'exec ./worker' /dev/null";
 /// Moves on to its next line when its child stops.
 const JOB_CONTROL: &str = "bash -c 'set -m; trap : TERM; ./worker; echo next >>log'";
 /// Leaves the worker in an orphaned process group when the shell exits. The kernel sends `SIGHUP`
 /// to such a group if it is stopped.
 const TIMEOUT: &str = "setsid --wait sh -c 'timeout 1h ./worker; true'";
 const NESTED: &str = "\"$WITH_LOCK\" --url \"$DIRECT_URL\" --ttl 1h inner -- \
-                      script --quiet --return --command ./worker /dev/null";
+                      script --quiet --return --command 'exec ./worker' /dev/null";
 const WRAPPERS: [&str; 4] = [SCRIPT, JOB_CONTROL, TIMEOUT, NESTED];
 const ROOT_WRAPPERS: [&str; 2] = [
     "su nobody -s /bin/sh -c ./worker",
@@ -124,6 +124,19 @@ impl Scene {
         events.map(str::to_owned).collect()
     }
 
+    /// Waits until the worker's parent has caught up with its child, and then tells the worker to
+    /// exit. script(1) would miss an exit while an earlier `SIGCHLD` is pending.
+    fn let_worker_finish_once_settled(&self) {
+        let parent = self.read("parent.pid");
+        eventually_blocking("the worker's parent is idle", || {
+            let status = fs::read_to_string(format!("/proc/{}/status", parent.trim())).unwrap();
+            let is_script = status.starts_with("Name:\tscript\n");
+            let is_behind = signals_in(&status, "ShdPnd:").contains(&Signal::CHILD.as_raw());
+            status.contains("State:\tS") && !(is_script && is_behind)
+        });
+        self.let_worker_finish();
+    }
+
     fn let_worker_finish(&self) {
         fs::write(self.server.folder().join("done"), "").unwrap();
     }
@@ -206,7 +219,7 @@ fn suspend_and_continue(wrapper: &str) {
         scene.signal("with_lock.pid", Signal::CONT);
         scene.until_more_steps();
     }
-    scene.let_worker_finish();
+    scene.let_worker_finish_once_settled();
     scene.assert_ends(0, "finished");
 }
 
@@ -277,8 +290,7 @@ fn a_process_that_the_user_has_stopped_stays_stopped() {
 
 #[test]
 fn a_busy_parent_that_the_user_stops_after_a_resumption_stays_stopped() {
-    let command =
-        "sh -c './worker & echo $$ >parent.pid; while [ ! -e done -a -e run ]; do :; done; wait'";
+    let command = "sh -c './worker & while [ ! -e done -a -e run ]; do :; done; wait'";
     let scene = Scene::start("--ttl 1h", command);
     scene.suspend(Signal::TSTP);
     scene.signal("with_lock.pid", Signal::CONT);
@@ -331,6 +343,6 @@ fn the_whole_job_resumes_after_fg() {
         !scene.read("suspended").is_empty()
     });
     scene.until_more_steps();
-    scene.let_worker_finish();
+    scene.let_worker_finish_once_settled();
     scene.assert_ends(0, "finished");
 }
