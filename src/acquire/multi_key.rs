@@ -361,10 +361,15 @@ impl<'a> GroupAcquisition<'a> {
             return Err(AttemptError::Lost { has_reply: true });
         }
         if self.may_have_short_leases && self.options.renew_every.is_none() {
-            // Automatic renewal is off, so nothing else would extend the lease to its full TTL. Try
-            // only once, because retries could run past the caller's time limit.
+            // Automatic renewal is off, so extend the lease to its full TTL before it begins.
             let timeout = core.holder_timeout(&self.held.leases[0]);
-            let _ = core.renew_once(&self.held.leases, timeout).await;
+            if core.renew_once(&self.held.leases, timeout).await.is_err() {
+                // Retries could run past the caller's limits, so leave them to the watchdog.
+                let now = core.clock.now();
+                for held in &self.held.leases {
+                    held.claim.owe_ttl(now);
+                }
+            }
         }
         match self.held.join(fence, self.options) {
             Some(held) => Ok(held),

@@ -321,7 +321,7 @@ impl Contender<'_> {
         let mut deadline = self.claim.deadline_of_grant(grant, now)?;
         self.claim.set_granted_until(deadline);
         if now < deadline && self.waiter().options.renew_every.is_none() {
-            // Automatic renewal is off, so nothing else would extend the lease to its full TTL.
+            // Automatic renewal is off, so extend the lease to its full TTL before it begins.
             let timeout = core.settings.command_timeout;
             match core
                 .backend
@@ -331,7 +331,12 @@ impl Contender<'_> {
             {
                 Ok(LeaseStatus::Ours { deadline: known }) => deadline = known.unwrap_or(deadline),
                 Ok(LeaseStatus::Lost(_)) => return None,
-                Err(_) => {}
+                Err(_) => {
+                    // Retries could run past the caller's limits, so leave them to the watchdog.
+                    let granted = self.granted(grant.fences, deadline)?;
+                    self.claim.owe_ttl(core.clock.now());
+                    return Some(granted);
+                }
             }
         }
         self.granted(grant.fences, deadline)

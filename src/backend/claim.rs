@@ -30,6 +30,9 @@ pub(crate) struct Claim {
     pub(crate) reserved: ReservedFences,
     pub(crate) pushes: PushConnections,
     extension: Extension,
+    /// The time until which the watchdog [owes](Self::owe_ttl) the claim a lease, in clock
+    /// nanoseconds, or 0.
+    owed_until: AtomicU64,
     /// The time until which the lock stays taken even if it is released, in clock nanoseconds, or
     /// 0.
     min_hold_until: AtomicU64,
@@ -60,6 +63,7 @@ impl Claim {
             reserved: ReservedFences::default(),
             pushes: PushConnections::default(),
             extension: Extension::default(),
+            owed_until: AtomicU64::new(0),
             min_hold_until: AtomicU64::new(0),
             granted_until: AtomicU64::new(0),
             was_held: AtomicBool::new(false),
@@ -210,8 +214,25 @@ impl Claim {
     }
 }
 
-// Extending a lease beyond its TTL.
+// How long a renewal lasts.
 impl Claim {
+    /// Records that a lease without automatic renewal begins at `now` with less than its TTL,
+    /// because the request to extend it failed. The watchdog repeats that request, but only asks
+    /// for what is left of the TTL by then, so that the lease still ends on time.
+    pub(crate) fn owe_ttl(&self, now: Moment) {
+        self.owed_until
+            .store((now + self.ttl).nanos(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_owed_ttl(&self) -> bool {
+        self.owed_until.load(Ordering::Relaxed) != 0
+    }
+
+    /// Makes renewals ask for the whole TTL again, because the holder has asked for one.
+    pub(crate) fn clear_owed_ttl(&self) {
+        self.owed_until.store(0, Ordering::Relaxed);
+    }
+
     /// Makes every future renewal keep the key until at least `now + time`, so that renewals
     /// restore the extension if a server missed or lost it. Does nothing if `time` is within the
     /// TTL.
@@ -232,11 +253,19 @@ impl Claim {
     }
 
     /// Returns the TTL to request in a renewal sent at `now`, in whole milliseconds. This is the
-    /// claim's TTL or the remainder of its extension, whichever is longer.
+    /// claim's TTL (or what is still [owed](Self::owe_ttl) of it) or the remainder of its
+    /// extension, whichever is longer.
     pub(crate) fn renewal_ttl(&self, now: Moment) -> Duration {
-        let end = Moment::from_nanos(self.extension.until.load(Ordering::Relaxed));
-        let rest = end.since(now) + Duration::from_nanos(999_999);
-        self.ttl.max(Duration::from_millis(whole_millis(rest)))
+        let left_until = |nanos| {
+            let rest = Moment::from_nanos(nanos).since(now) + Duration::from_nanos(999_999);
+            Duration::from_millis(whole_millis(rest))
+        };
+        let ttl = match self.owed_until.load(Ordering::Relaxed) {
+            0 => self.ttl,
+            // Redis does not accept a TTL of zero.
+            end => left_until(end).clamp(Duration::from_millis(1), self.ttl),
+        };
+        ttl.max(left_until(self.extension.until.load(Ordering::Relaxed)))
     }
 
     /// Returns the latest time at which the key can expire if it is not renewed after `released`.

@@ -602,6 +602,11 @@ impl Lock {
     /// If this is `false`, the lease is lost when its TTL runs out, unless you call
     /// [`LockGuard::renew`](crate::LockGuard::renew) yourself. The default is `true`.
     ///
+    /// A caller that had to wait is first granted the lock for at most 3 s, and extends it to the
+    /// TTL before it returns. If that request fails, the watchdog repeats it in the background.
+    /// Until it succeeds, [`remaining`](crate::LockGuard::remaining) reports the shorter time, and
+    /// an outage that outlasts it ends the lease.
+    ///
     /// # Examples
     ///
     /// ```

@@ -106,7 +106,15 @@ impl ClaimRecord {
             group_link: None,
         };
         held.begin_handover_window(granted.fences, now);
+        held.plan_owed_renewal(now);
         held
+    }
+
+    /// Has the watchdog extend a lease that begins with [less than its TTL](Claim::owe_ttl).
+    pub(super) fn plan_owed_renewal(&mut self, now: Moment) {
+        if self.claim.is_owed_ttl() {
+            self.plan.renew_once(now);
+        }
     }
 
     /// Begins a handover window, in which the claim is handed over without asking Redis.

@@ -158,6 +158,7 @@ impl ClaimRecord {
                 Some(_) => self.plan.join_group(now),
                 None => self.plan.stop_renewing(),
             }
+            self.plan_owed_renewal(now);
         }
         !is_lost
     }

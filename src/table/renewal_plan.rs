@@ -22,6 +22,7 @@
 //! |---|---|---|
 //! | granted | `renew_every` after the request was sent | after [`FIRST_CHECK_AFTER`], for a mutex |
 //! | granted for much less than the TTL | after [`FIRST_CHECK_AFTER`] | none |
+//! | not renewed automatically, and still owed its TTL | immediately, once | none |
 //! | renewed by the watchdog | `renew_every` after the request was sent | none |
 //! | renewed by the holder | `renew_every` after the request was sent | same as after the grant |
 //! | checked | unchanged | none, or at the key's expiry if it expires early and is not being renewed |
@@ -253,6 +254,12 @@ impl RenewalPlan {
         self.renew_at = Moment::NEVER;
     }
 
+    /// Schedules a single renewal of a lease that is not renewed automatically. Like any other, it
+    /// is retried until it succeeds or the lease ends.
+    pub(super) fn renew_once(&mut self, now: Moment) {
+        self.renew_at = now;
+    }
+
     fn is_renewal_due(&self, now: Moment) -> bool {
         let early = match self.renew_every {
             Some(every) if self.failing_since.is_none() => {
@@ -274,6 +281,7 @@ impl RenewalPlan {
 
     fn plan_renewal(&mut self, now: Moment) {
         let Some(every) = self.renew_every else {
+            self.renew_at = Moment::NEVER;
             return;
         };
         let left = self.granted_until.since(now);

@@ -117,6 +117,9 @@ impl LockerCore {
     /// Extends the lease of one key, or the common lease of several, to its full TTL.
     pub(super) async fn renew_now(&self, leases: &[LeaseRef]) -> Result<(), Error> {
         leases[0].lease.ensure_held()?;
+        for held in leases {
+            held.claim.clear_owed_ttl();
+        }
         self.retry_for_holder(&leases[0], |timeout| self.renew_once(leases, timeout))
             .await
     }
@@ -151,6 +154,7 @@ impl LockerCore {
         // Do this before the request. Once it is sent, the lease may be a reader's, and must not be
         // handed to another local writer.
         self.table.begin_downgrade(held);
+        held.claim.clear_owed_ttl();
         let attempt = |timeout| async move {
             let reply = self.backend.downgrade(&held.claim, timeout).await;
             self.on_holder_reply(held, reply)

@@ -5,6 +5,7 @@ mod common;
 
 mod cancelled_grants;
 mod delayed_release;
+mod fixed_ttl;
 mod handover;
 mod kinds;
 mod long_shared_leases;

@@ -168,11 +168,13 @@ impl KeyAccess<'_> {
     }
 
     pub(super) fn renew(&mut self, claim: &Claim) -> LeaseStatus {
-        if !self.extend(claim) {
+        // Read this only once, because another thread can change it (P3).
+        let ttl = claim.renewal_ttl(self.now);
+        if !self.extend_for(claim, ttl) {
             return LeaseStatus::Lost(self.lost_reason(claim));
         }
         LeaseStatus::Ours {
-            deadline: Some(self.now + lease_time(claim.renewal_ttl(self.now))),
+            deadline: Some(self.now + lease_time(ttl)),
         }
     }
 
@@ -400,11 +402,15 @@ impl KeyAccess<'_> {
     /// Extends the claim's own lease (P6) without ever shortening it (P7). Returns `false` if the
     /// claim does not hold the lock.
     fn extend(&mut self, claim: &Claim) -> bool {
+        self.extend_for(claim, claim.renewal_ttl(self.now))
+    }
+
+    fn extend_for(&mut self, claim: &Claim, ttl: Duration) -> bool {
         let Some(index) = self.index_of(claim) else {
             return false;
         };
         let held = &mut self.entry.holders[index];
-        held.expires = held.expires.max(self.now + claim.renewal_ttl(self.now));
+        held.expires = held.expires.max(self.now + ttl);
         true
     }
 
