@@ -1,14 +1,16 @@
 //! Proxies that reply to `WAIT n` with `n`, without asking the server.
 
 use std::fmt::Debug;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use redlease::{Error, Locker};
+use redlease::{Builder, Error, Locker};
 use testkit::{DEADLINE, MASTER, Proxy, SentinelOptions, Sentinels, Server};
+use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::sleep;
 
 use super::{Pair, builder};
 use crate::common::rules::refusal_cause;
-use crate::common::waiters::within;
 
 fn fake_wait(proxy: &Proxy) {
     // The proxy can only make up errors, so turn this one into a number with leading zeros.
@@ -81,17 +83,68 @@ async fn p14_a_fake_wait_is_refused_on_a_master_behind_sentinels() {
     assert_refused(builder.sentinel(set.urls(), MASTER).await);
 }
 
-/// With this `hz`, an idle server only notices once per second that a `WAIT` has timed out.
+/// Starts a server that, while idle, only notices once per second that a `WAIT` has timed out.
+fn server_with_slow_timer() -> Server {
+    Server::with(&["--hz", "1"])
+}
+
+/// Checks that the `WAIT` usually adds little to the time that connecting takes on this machine.
+async fn assert_connects_quickly(url: &str) {
+    let time = async |builder: Builder| {
+        let began = Instant::now();
+        builder.connect(url).await.unwrap();
+        began.elapsed()
+    };
+    let mut added = Vec::new();
+    for _ in 0..11 {
+        let without_wait = time(Locker::builder()).await;
+        added.push(time(builder()).await.saturating_sub(without_wait));
+    }
+    added.sort();
+    let median = added[added.len() / 2];
+    assert!(median < Duration::from_millis(250), "WAIT added {added:?}");
+}
+
 #[tokio::test]
 async fn connecting_does_not_wait_for_the_timer_of_an_idle_server() {
-    let server = Server::with(&["--hz", "1"]);
-    let connect_repeatedly = async {
-        for _ in 0..10 {
-            builder().connect(server.url()).await.unwrap();
+    let server = server_with_slow_timer();
+    assert_connects_quickly(&server.url()).await;
+}
+
+/// Forwards a connection, and delivers the requests of 10 ms in one piece, as a busy machine can.
+async fn forward_in_bursts(mut client: TcpStream, port: u16) -> io::Result<()> {
+    let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    let (mut requests, mut to_client) = client.split();
+    let (mut replies, mut to_server) = server.split();
+    let forward_requests = async {
+        let mut buffer = vec![0; 1 << 16];
+        while requests.peek(&mut buffer).await? > 0 {
+            sleep(Duration::from_millis(10)).await;
+            let length = requests.read(&mut buffer).await?;
+            to_server.write_all(&buffer[..length]).await?;
         }
+        to_server.shutdown().await
     };
-    let what = "ten lockers have connected, one after another";
-    within(Duration::from_secs(5), what, connect_repeatedly).await;
+    tokio::try_join!(forward_requests, io::copy(&mut replies, &mut to_client))?;
+    Ok(())
+}
+
+/// A `PING` that arrives together with the `WAIT` is too early to make the server notice the
+/// timeout.
+#[tokio::test]
+async fn connecting_does_not_wait_for_that_timer_if_requests_arrive_in_bursts() {
+    let server = server_with_slow_timer();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("redis://{}", listener.local_addr().unwrap());
+    let port = server.port;
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(forward_in_bursts(client, port));
+        }
+    });
+    assert_connects_quickly(&url).await;
 }
 
 #[tokio::test]

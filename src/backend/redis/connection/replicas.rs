@@ -12,9 +12,12 @@
 //! - **W3** Other requests are delayed by at most one `WAIT`, and that delay does not count towards
 //!   their timeouts. Missing replicas therefore do not make a connection look dead (P13).
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use redis::Value;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
@@ -39,6 +42,8 @@ const SERVER_DELAY: Duration = Duration::from_millis(150);
 const IMPOSSIBLE_REPLICAS: i64 = 1000;
 /// When a `WAIT` with the minimum timeout has expired on a server that counts whole milliseconds.
 const MIN_WAIT_EXPIRED: Duration = Duration::from_millis(3);
+/// This many pings cover most of a second, after which any server has had a tick.
+const MAX_WAKE_UPS: u32 = 9;
 
 /// How many replicas must confirm a write, and how quickly.
 #[derive(Clone, Copy, Debug)]
@@ -111,12 +116,11 @@ impl Connection {
         let mut wait = redis::cmd("WAIT");
         wait.arg(IMPOSSIBLE_REPLICAS)
             .arg(MIN_WAIT.as_millis() as u64);
-        // An idle server would only notice the timeout at its next tick, up to a second later.
-        let wake_server = async {
-            sleep(MIN_WAIT_EXPIRED).await;
-            self.ping(deadline).await
+        let reply = tokio::select! {
+            biased;
+            reply = self.request(&wait, deadline) => reply,
+            never = self.keep_waking_server(deadline) => match never {},
         };
-        let (reply, _) = tokio::join!(self.request(&wait, deadline), wake_server);
         match reply {
             Ok(Value::Int(confirmed @ IMPOSSIBLE_REPLICAS..)) => {
                 let text = format!(
@@ -128,6 +132,20 @@ impl Connection {
             Err(fault) if !fault.is_error_reply() || self.is_broken() => Err(fault),
             _ => Ok(()),
         }
+    }
+
+    /// Sends pings at doubling intervals, so that an idle server notices that a `WAIT` has timed
+    /// out before its next tick, which can be a second away.
+    ///
+    /// One ping is not enough, because it can reach the server together with a delayed `WAIT`. The
+    /// pings do not wait for each other, because their replies are queued behind that `WAIT`.
+    async fn keep_waking_server(&self, deadline: Instant) -> Infallible {
+        let pings = (0..MAX_WAKE_UPS).map(|round| async move {
+            sleep(MIN_WAIT_EXPIRED * (1 << round)).await;
+            self.ping(deadline).await
+        });
+        join_all(pings).await;
+        pending().await
     }
 
     /// Creates the fault for a server on which `WAIT` is not available.
