@@ -2,7 +2,7 @@
 //! result on all of them. `.ci/full` runs these tests on each of these servers.
 
 use redlease::{Error, Locker};
-use testkit::Server;
+use testkit::{Proxy, Server};
 
 /// Asserts that both connecting and a lazy locker's first call are refused for `reason`.
 async fn assert_refused(url: &str, reason: &str) {
@@ -36,6 +36,15 @@ async fn a_password_for_a_server_without_one_is_refused() {
     let server = Server::start();
     let url = format!("redis://:hunter2@127.0.0.1:{}/?protocol=resp2", server.port);
     assert_refused(&url, "the user or the password is wrong").await;
+}
+
+/// Valkey 9.1 has Lua in a module, which can be left out. This is its reply in that case.
+#[tokio::test]
+async fn a_server_without_lua_is_refused() {
+    let server = Server::start();
+    let proxy = Proxy::in_front_of(server.port);
+    proxy.answer("EVAL", "ERR Could not find scripting engine 'lua'");
+    assert_refused(&proxy.url(), "a command is forbidden or missing").await;
 }
 
 #[tokio::test]

@@ -60,7 +60,7 @@ const OTHER_REFUSALS: [(&str, Option<RefusalReason>); 12] = [
 ];
 
 /// The phrases that servers, proxies and hosted services use for an unsupported command.
-const MISSING_COMMAND: [&str; 10] = [
+const MISSING_COMMAND: [&str; 11] = [
     "unknown command",
     "unknown subcommand",
     "unsupported command",
@@ -69,6 +69,8 @@ const MISSING_COMMAND: [&str; 10] = [
     "disabled",
     // Kvrocks's reply to `CLUSTER`, where Redis says "cluster support disabled".
     "Cluster mode is not enabled",
+    // Valkey's reply to `EVAL` if its Lua module is not loaded.
+    "Could not find scripting engine",
     // These appear inside script errors. Redis 6 and Kvrocks use the plural.
     "Unknown Redis command",
     "not allowed from script",
@@ -326,6 +328,7 @@ mod tests {
             [
                 "ERR This instance has cluster support disabled",
                 "ERR Cluster mode is not enabled",
+                "ERR Could not find scripting engine 'lua'",
                 "ERR unknown subcommand 'SLOTS'. Try CLUSTER HELP.",
                 "ERR Unknown subcommand or wrong number of arguments for 'SLOTS'.",
                 "ERR Unknown command called from script",
