@@ -495,6 +495,8 @@ async fn force_release_owner_frees_only_that_owners_shares() {
     }
 }
 
+/// The call returns once a majority has replied. The holder then knows of its loss, and its own
+/// release can reach the last server first, which leaves no holder to mark there.
 #[tokio::test]
 async fn force_release_owner_on_a_quorum_marks_the_holder_as_revoked() {
     let servers = Servers::start(3);
@@ -503,10 +505,35 @@ async fn force_release_owner_on_a_quorum_marks_the_holder_as_revoked() {
     let guard = hold(&locker, "k").await;
     eventually("every server has the key", || servers.with_key("k") == 3).await;
     assert!(locker.mutex("k").force_release_owner("a").await.unwrap());
-    let marks = vec![Some(format!("revoked:{}", guard.value())); 3];
+    let marked = count_revoked(&servers, guard.value());
+    assert!(marked >= 2, "a majority should be marked, not {marked}");
+    until_released(&servers.0, ["k"]).await;
+}
+
+#[tokio::test]
+async fn force_release_owner_on_a_quorum_also_reaches_a_server_that_is_slower_than_the_majority() {
+    let servers = Servers::start(3);
+    let links = servers.links_from(0, Duration::ZERO);
+    let locker = Locker::builder().quorum(links.iter().map(Proxy::url));
+    let locker = locker.await.unwrap();
+    // This holder has crashed, so only the forced release can remove its keys.
+    let value = format!("{UUID}:a");
+    for server in &servers.0 {
+        server.command::<()>(&["SET", "k", &value]);
+    }
+    links[2].hold();
+    assert!(locker.mutex("k").force_release_owner("a").await.unwrap());
+    links[2].pass();
     eventually("every server marks the holder as revoked", || {
-        servers.values("{k}:fence-owner") == marks
+        count_revoked(&servers, &value) == 3
     })
     .await;
     assert_eq!(servers.with_key("k"), 0);
+}
+
+/// Returns how many servers have marked `value` as revoked for the key `k`.
+fn count_revoked(servers: &Servers, value: &str) -> usize {
+    let mark = Some(format!("revoked:{value}"));
+    let marks = servers.values("{k}:fence-owner");
+    marks.iter().filter(|other| **other == mark).count()
 }
