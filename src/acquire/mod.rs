@@ -33,7 +33,7 @@ use crate::acquire::admission::wait_for_admission;
 use crate::acquire::wait::Wait;
 use crate::acquire::wait_in_process::{LocalWaiter, TurnOutcome, request_timeout, wait_for_turn};
 use crate::backend::retry::RetryBudget;
-use crate::backend::{Attempt, BackendFuture, Claim, Fences};
+use crate::backend::{Attempt, BackendFuture, Claim, Fences, Voting};
 use crate::error::{Error, Fault, LostReason};
 use crate::table::{GrantedClaim, KeyState, LocalUser, ReleasesInProgress};
 use crate::telemetry::metrics::measurement::{Measurement, Problem};
@@ -185,7 +185,8 @@ impl<'a> Contender<'a> {
         let core = local.core;
         let options = &local.waiter.options;
         let key = &local.waiter.key_state.key;
-        let rank = core.backend.new_rank().filter(|_| wait.ends_soon());
+        let voting = core.backend.voting();
+        let rank = voting.filter(|_| wait.ends_soon()).map(Voting::new_rank);
         let claim = core.new_claim(key, options, rank);
         local.waiter.set_claim(&claim);
         Self {
@@ -233,7 +234,8 @@ impl<'a> Contender<'a> {
                 }
             }
         }
-        let pause = self.core.backend.pause_after_refusal(&self.claim);
+        let voting = self.core.backend.voting();
+        let pause = voting.and_then(|voting| voting.pause_after_refusal(&self.claim));
         // This comes before the pause, because it releases the votes that are still on their way.
         self.replace_claim_if_spent();
         self.on_reply();
@@ -260,7 +262,10 @@ impl<'a> Contender<'a> {
     /// Returns whether a quorum refused one of this call's claims while the lock may have been
     /// free.
     fn had_split_vote(&self) -> bool {
-        self.had_earlier_split_vote || self.core.backend.had_split_vote(&self.claim)
+        let Some(voting) = self.core.backend.voting() else {
+            return false;
+        };
+        self.had_earlier_split_vote || voting.had_split_vote(&self.claim)
     }
 
     /// Returns whether the caller's wait has expired, so that the call ends if the lock is taken.
@@ -322,9 +327,11 @@ impl<'a> Contender<'a> {
         let timeout = self.connect().await?;
         let fences = Fences::floor(self.fences_wanted());
         let backend = &self.core.backend;
-        let request = || match self.is_last_attempt() {
-            true => backend.try_acquire(&self.claim, fences, timeout),
-            false => backend.acquire(&self.claim, fences, timeout),
+        let request = || match backend.voting() {
+            Some(voting) if self.is_last_attempt() => {
+                voting.try_acquire(&self.claim, fences, timeout)
+            }
+            _ => backend.acquire(&self.claim, fences, timeout),
         };
         match self.send(request).await? {
             Attempt::Granted { fences, deadline } => self.check_grant(fences, deadline).map(Some),

@@ -13,6 +13,7 @@ pub(crate) mod redis;
 pub(crate) mod reply;
 pub(crate) mod retry;
 pub(crate) mod timeout;
+mod voting;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +24,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::redis::Pipeline;
-use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
@@ -32,7 +32,6 @@ use crate::error::Fault;
 use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
-use crate::types::value::Rank;
 
 pub(crate) use crate::backend::claim::Claim;
 pub(crate) use crate::backend::grouping::{BackendFuture, Replies};
@@ -41,6 +40,7 @@ pub(crate) use crate::backend::reply::{
     Adoption, Attempt, Fences, Freed, Grant, HeartbeatReply, KeepReply, LeaseStatus, PushSupport,
     QueuePosition,
 };
+pub(crate) use crate::backend::voting::Voting;
 
 /// The minimum timeout for connecting to a store that has never replied. When many processes start
 /// together, each of them can take several seconds to connect.
@@ -103,33 +103,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Attempt>;
 
-    /// Like [`acquire`](Self::acquire), but for a caller that will give up if it is refused. If
-    /// several such callers race for a free lock, one of them is guaranteed to get it (P13).
-    fn try_acquire<'a>(
-        &'a self,
-        claim: &'a Arc<Claim>,
-        fences: Fences,
-        timeout: Duration,
-    ) -> BackendFuture<'a, Attempt> {
-        self.acquire(claim, fences, timeout)
-    }
-
-    /// Returns the rank for a new call that may give up soon, if [`try_acquire`](Self::try_acquire)
-    /// needs one.
-    fn new_rank(&self) -> Option<Rank> {
-        None
-    }
-
-    /// Returns whether [`acquire`](Self::acquire) or [`enqueue`](Self::enqueue) refused the claim
-    /// because of a split vote in a quorum, without finding a holder.
-    fn had_split_vote(&self, _claim: &Claim) -> bool {
-        false
-    }
-
-    /// Returns how long to wait before reporting that [`try_acquire`](Self::try_acquire) refused
-    /// the claim, if another attempt right away would get in the way of the call that is about to
-    /// win.
-    fn pause_after_refusal(&self, _claim: &Claim) -> Option<Duration> {
+    /// Returns the store as a [`Voting`] one, if it is a quorum.
+    fn voting(&self) -> Option<&dyn Voting> {
         None
     }
 
@@ -264,13 +239,6 @@ pub(crate) trait Backend: Send + Sync + 'static {
         _timeout: Duration,
     ) -> BackendFuture<'a, Committed> {
         unsupported(&self.server())
-    }
-
-    /// Returns a future that waits for the quorum servers that have not yet replied to a release
-    /// after a majority has, or `None` if there are no such servers. The requests are cancelled if
-    /// the runtime that sent them shuts down.
-    fn remaining_replies(&self, _claim: &Claim) -> Option<BoxFuture<'static, ()>> {
-        None
     }
 
     /// Turns a writer into a reader and extends its lease. Idempotent.

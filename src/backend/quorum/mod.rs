@@ -84,7 +84,7 @@ use crate::backend::quorum::waiters::Waiters;
 use crate::backend::reply::WatchReply;
 use crate::backend::{
     Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, LeaseStatus, Listen, Listing, MAX_LEASES_PER_REQUEST, Replies,
+    HeartbeatReply, LeaseStatus, Listen, Listing, MAX_LEASES_PER_REQUEST, Replies, Voting,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -228,25 +228,8 @@ impl Backend for Quorum {
         })
     }
 
-    fn try_acquire<'a>(
-        &'a self,
-        claim: &'a Arc<Claim>,
-        fences: Fences,
-        timeout: Duration,
-    ) -> BackendFuture<'a, Attempt> {
-        Box::pin(self.request_votes_until_decided(claim, fences, timeout))
-    }
-
-    fn new_rank(&self) -> Option<Rank> {
-        Some(Rank::now())
-    }
-
-    fn had_split_vote(&self, claim: &Claim) -> bool {
-        state_of(claim).had_split_vote()
-    }
-
-    fn pause_after_refusal(&self, claim: &Claim) -> Option<Duration> {
-        state_of(claim).pause()
+    fn voting(&self) -> Option<&dyn Voting> {
+        Some(self)
     }
 
     /// Ends the claim, and sends a release to follow each request that this cancels (S2).
@@ -333,16 +316,6 @@ impl Backend for Quorum {
     /// A quorum does not support adopting claims, so there is nothing to forget.
     fn forget(&self, _claim: &Claim) {}
 
-    /// Waits for an unresponsive server until its request times out or, if that server had
-    /// confirmed the key, until the key is gone.
-    fn remaining_replies(&self, claim: &Claim) -> Option<BoxFuture<'static, ()>> {
-        let state = Arc::clone(state_of(claim));
-        if !state.is_being_released() {
-            return None;
-        }
-        Some(Box::pin(async move { state.released().await }))
-    }
-
     fn holders<'a>(
         &'a self,
         key: &'a Arc<Key>,
@@ -400,6 +373,39 @@ impl Backend for Quorum {
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {
         Box::pin(self.list(prefix, timeout))
+    }
+}
+
+impl Voting for Quorum {
+    fn new_rank(&self) -> Rank {
+        Rank::now()
+    }
+
+    fn try_acquire<'a>(
+        &'a self,
+        claim: &'a Arc<Claim>,
+        fences: Fences,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Attempt> {
+        Box::pin(self.request_votes_until_decided(claim, fences, timeout))
+    }
+
+    fn pause_after_refusal(&self, claim: &Claim) -> Option<Duration> {
+        state_of(claim).pause()
+    }
+
+    fn had_split_vote(&self, claim: &Claim) -> bool {
+        state_of(claim).had_split_vote()
+    }
+
+    /// Waits for an unresponsive server until its request times out or, if that server had
+    /// confirmed the key, until the key is gone.
+    fn remaining_replies(&self, claim: &Claim) -> Option<BoxFuture<'static, ()>> {
+        let state = Arc::clone(state_of(claim));
+        if !state.is_being_released() {
+            return None;
+        }
+        Some(Box::pin(async move { state.released().await }))
     }
 }
 

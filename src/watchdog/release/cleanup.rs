@@ -66,7 +66,9 @@ impl LockerCore {
     /// runtime that sent them, but a caller's runtime may be blocked or shut down before they
     /// finish.
     fn await_outstanding_servers(self: &Arc<Self>, claim: &Arc<Claim>, requester: Requester) {
-        let Some(remaining_replies) = self.backend.remaining_replies(claim) else {
+        let voting = self.backend.voting();
+        let Some(remaining_replies) = voting.and_then(|voting| voting.remaining_replies(claim))
+        else {
             return;
         };
         if requester == Requester::Watchdog {

@@ -1,0 +1,43 @@
+//! Defines the `Voting` trait, which has the operations that only a quorum needs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+
+use crate::backend::{Attempt, BackendFuture, Claim, Fences};
+use crate::types::value::Rank;
+
+/// A store whose servers grant a lock by majority vote.
+///
+/// Unlike a single server, it can refuse a lock that is free, because contenders have split the
+/// vote (`quorum/split_vote.rs`). It also replies before all of its servers have.
+pub(crate) trait Voting: Sync {
+    /// Returns the rank for a new call that may give up soon.
+    fn new_rank(&self) -> Rank;
+
+    /// Like [`acquire`](crate::backend::Backend::acquire), but for a caller that will give up if it
+    /// is refused. If several such callers race for a free lock, their ranks ensure that one of
+    /// them gets it (P13).
+    fn try_acquire<'a>(
+        &'a self,
+        claim: &'a Arc<Claim>,
+        fences: Fences,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Attempt>;
+
+    /// Returns how long to wait before reporting that [`try_acquire`](Self::try_acquire) refused
+    /// the claim, if another attempt right away would get in the way of the call that is about to
+    /// win.
+    fn pause_after_refusal(&self, claim: &Claim) -> Option<Duration>;
+
+    /// Returns whether [`acquire`](crate::backend::Backend::acquire) or
+    /// [`enqueue`](crate::backend::Backend::enqueue) refused the claim because of a split vote,
+    /// without finding a holder.
+    fn had_split_vote(&self, claim: &Claim) -> bool;
+
+    /// Returns a future that waits for the servers that have not yet replied to a release after a
+    /// majority has, or `None` if there are no such servers. The requests are cancelled if the
+    /// runtime that sent them shuts down.
+    fn remaining_replies(&self, claim: &Claim) -> Option<BoxFuture<'static, ()>>;
+}
