@@ -68,6 +68,8 @@ pub(crate) type FollowUpRelease = JoinHandle<Result<Freed, Fault>>;
 
 /// A lock store. Every method does its I/O on the runtime that calls it.
 ///
+/// The methods that a store must implement come first, followed by the optional ones.
+///
 /// `timeout` applies to each request that a method sends. A request is given extra time if this
 /// process was paused ([`timeout`]), if the connection is busy but still replying, or if it is the
 /// first connection ([`MIN_FIRST_CONNECT_TIMEOUT`]). After a [`Fault`], the request is *in doubt*:
@@ -76,6 +78,8 @@ pub(crate) type FollowUpRelease = JoinHandle<Result<Freed, Fault>>;
 /// Methods that return [`Replies`] accept any mix of claims. The store decides which of them can
 /// share a request.
 pub(crate) trait Backend: Send + Sync + 'static {
+    // Required: describing the store and connecting to it.
+
     /// Returns the name to use for the store in messages, which is the server's address.
     fn server(&self) -> Arc<str>;
 
@@ -84,15 +88,11 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// implementations fail.
     fn supports(&self, feature: Feature) -> Result<(), &'static str>;
 
-    /// Returns the maximum time for which a failover will continue to hold back requests. This is
-    /// added to the timeout of a release.
-    fn max_failover_delay(&self) -> Duration {
-        Duration::ZERO
-    }
-
     /// Checks that the store is usable, and reachable from both the current runtime and the
     /// watchdog's.
     fn connect<'a>(&'a self, watchdog: &'a Handle, timeout: Duration) -> BackendFuture<'a, ()>;
+
+    // Required: acquiring a lock, and waiting for it.
 
     /// Acquires the lock if it is free, and reserves `fences.count` tokens starting at
     /// `fences.first` or later. Safe to retry with the same value.
@@ -103,28 +103,18 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Attempt>;
 
-    /// Returns the store as a [`Voting`] one, if it is a quorum.
-    fn voting(&self) -> Option<&dyn Voting> {
-        None
-    }
-
-    /// Returns whether one call to [`acquire_all`](Self::acquire_all) can acquire both keys, as far
-    /// as we currently know. In a cluster, they must be in the same slot.
-    fn can_acquire_together(&self, _one: &Key, _other: &Key) -> bool {
-        false
-    }
-
-    /// Acquires up to [`MAX_KEYS_PER_REQUEST`] locks in order, in a single request. They all get
-    /// the same fencing token, which is at least `floor`. Safe to retry with the same values.
-    fn acquire_all<'a>(
+    /// Sends a heartbeat to the lock's FIFO queue. This adds the claim to the queue, or keeps its
+    /// position if it is already there. Safe to retry with the same claim.
+    fn enqueue<'a>(
         &'a self,
-        _claims: &'a [Arc<Claim>],
-        _floor: u64,
-        _if_taken: IfTaken,
-        _timeout: Duration,
-    ) -> BackendFuture<'a, MultiKeyReply> {
-        unsupported(&self.server())
-    }
+        claim: &'a Arc<Claim>,
+        fences: Fences,
+        timeout: Duration,
+    ) -> BackendFuture<'a, HeartbeatReply>;
+
+    /// Permanently removes each claim from its queue, and passes the lock on if it was granted in
+    /// the meantime.
+    fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed>;
 
     /// Raises each lock's fencing counter to at least `fence` (P8). If we no longer hold one of the
     /// locks, at least one reply is `false`.
@@ -135,21 +125,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> Replies<'a, bool>;
 
-    /// Sends a release to follow each of the claim's requests that could still set its key. Returns
-    /// `None` if there are no such requests. Otherwise the key may already be set, so the caller
-    /// must also release the claim immediately.
-    fn release_in_doubt(&self, claim: &Arc<Claim>) -> Option<Vec<FollowUpRelease>>;
-
-    /// Returns whether the next attempt needs a new claim, because releases for this claim's value
-    /// may still be in flight.
-    fn is_spent(&self, claim: &Claim) -> bool {
-        claim.is_spent()
-    }
-
-    /// Returns the maximum number of fencing tokens that can be reserved in one request.
-    fn max_fence_block(&self) -> u64 {
-        u64::MAX
-    }
+    // Required: holding and releasing a lock.
 
     /// Extends each lock that we still hold. Never shortens a TTL or creates a key (P7). Locks that
     /// share a request may be tracked for changes even if `listen` does not ask for it.
@@ -168,18 +144,92 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Releases each lock, but only if we still hold it (P6). Idempotent.
     fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed>;
 
-    /// Sends a heartbeat to the lock's FIFO queue. This adds the claim to the queue, or keeps its
-    /// position if it is already there. Safe to retry with the same claim.
-    fn enqueue<'a>(
-        &'a self,
-        claim: &'a Arc<Claim>,
-        fences: Fences,
-        timeout: Duration,
-    ) -> BackendFuture<'a, HeartbeatReply>;
+    /// Sends a release to follow each of the claim's requests that could still set its key. Returns
+    /// `None` if there are no such requests. Otherwise the key may already be set, so the caller
+    /// must also release the claim immediately.
+    fn release_in_doubt(&self, claim: &Arc<Claim>) -> Option<Vec<FollowUpRelease>>;
 
-    /// Permanently removes each claim from its queue, and passes the lock on if it was granted in
-    /// the meantime.
-    fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed>;
+    /// Stops tracking the requests of a claim that was [adopted](Self::adopt) on behalf of another
+    /// process. Any that are still outstanding are harmless, whereas following them with a release
+    /// would free the lock.
+    fn forget(&self, claim: &Claim);
+
+    // Required: inspecting locks, and taking them away.
+
+    /// Returns the lock's holders and waiters. Listing a waiter costs Redis one command, so only
+    /// the first `max_waiters` are listed, and the rest are counted without checking that they are
+    /// alive. `max_waiters` must not be zero.
+    fn holders<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        max_waiters: usize,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Holders>;
+
+    /// Frees the state that the store keeps for notifying clients that [watch](Self::watch) a key.
+    fn unwatch<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, ()>;
+
+    /// Returns this crate's locks whose keys start with `prefix`. This may take many requests, and
+    /// `timeout` applies to each of them separately.
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing>;
+
+    /// Takes the lock away from all of its holders. Returns whether there were any.
+    fn force_release<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool>;
+
+    /// Takes the lock away from the holders with this owner label. Returns whether there were any.
+    fn force_release_owner<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        owner: &'a str,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool>;
+
+    // Optional: features. The defaults fail, and are only correct for a store that does not
+    // offer the feature.
+
+    /// Turns a writer into a reader and extends its lease. Idempotent.
+    fn downgrade<'a>(
+        &'a self,
+        _claim: &'a Arc<Claim>,
+        _timeout: Duration,
+    ) -> BackendFuture<'a, LeaseStatus> {
+        unsupported(&self.server())
+    }
+
+    /// Transfers the lock from the value `from` to a claim, which gets a new fencing token. The
+    /// lock is never free during the transfer. Safe to retry with the same claim.
+    fn adopt<'a>(
+        &'a self,
+        _claim: &'a Arc<Claim>,
+        _from: &'a str,
+        _timeout: Duration,
+    ) -> BackendFuture<'a, Adoption> {
+        unsupported(&self.server())
+    }
+
+    /// Runs the user's commands atomically if we still hold the locks, which may be of any kind and
+    /// in any slot. The commands are never retried, because without a reply they may have run
+    /// already or may still run.
+    fn commit<'a>(
+        &'a self,
+        _claims: &'a [Arc<Claim>],
+        _pipeline: &'a Pipeline,
+        _timeout: Duration,
+    ) -> BackendFuture<'a, Committed> {
+        unsupported(&self.server())
+    }
 
     /// Waits until enough replicas have confirmed the writes to the lock's server (P14), without
     /// modifying anything. Only called after the store has reported too few replicas.
@@ -191,8 +241,25 @@ pub(crate) trait Backend: Send + Sync + 'static {
         unsupported(&self.server())
     }
 
-    /// Called when we were granted a lock but never received the message.
-    fn on_missed_grant(&self) {}
+    // Optional: saving requests. The defaults work for any store.
+
+    /// Returns whether one call to [`acquire_all`](Self::acquire_all) can acquire both keys, as far
+    /// as we currently know. In a cluster, they must be in the same slot.
+    fn can_acquire_together(&self, _one: &Key, _other: &Key) -> bool {
+        false
+    }
+
+    /// Acquires up to [`MAX_KEYS_PER_REQUEST`] locks in order, in a single request. They all get
+    /// the same fencing token, which is at least `floor`. Safe to retry with the same values.
+    fn acquire_all<'a>(
+        &'a self,
+        _claims: &'a [Arc<Claim>],
+        _floor: u64,
+        _if_taken: IfTaken,
+        _timeout: Duration,
+    ) -> BackendFuture<'a, MultiKeyReply> {
+        unsupported(&self.server())
+    }
 
     /// Keeps the lock for another handover window, unless another process is waiting for it.
     ///
@@ -213,54 +280,6 @@ pub(crate) trait Backend: Send + Sync + 'static {
         })
     }
 
-    /// Transfers the lock from the value `from` to a claim, which gets a new fencing token. The
-    /// lock is never free during the transfer. Safe to retry with the same claim.
-    fn adopt<'a>(
-        &'a self,
-        _claim: &'a Arc<Claim>,
-        _from: &'a str,
-        _timeout: Duration,
-    ) -> BackendFuture<'a, Adoption> {
-        unsupported(&self.server())
-    }
-
-    /// Stops tracking the requests of a claim that was [adopted](Self::adopt) on behalf of another
-    /// process. Any that are still outstanding are harmless, whereas following them with a release
-    /// would free the lock.
-    fn forget(&self, claim: &Claim);
-
-    /// Runs the user's commands atomically if we still hold the locks, which may be of any kind and
-    /// in any slot. The commands are never retried, because without a reply they may have run
-    /// already or may still run.
-    fn commit<'a>(
-        &'a self,
-        _claims: &'a [Arc<Claim>],
-        _pipeline: &'a Pipeline,
-        _timeout: Duration,
-    ) -> BackendFuture<'a, Committed> {
-        unsupported(&self.server())
-    }
-
-    /// Turns a writer into a reader and extends its lease. Idempotent.
-    fn downgrade<'a>(
-        &'a self,
-        _claim: &'a Arc<Claim>,
-        _timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus> {
-        unsupported(&self.server())
-    }
-
-    /// Returns the lock's holders and waiters. Listing a waiter costs Redis one command, so only
-    /// the first `max_waiters` are listed, and the rest are counted without checking that they are
-    /// alive. `max_waiters` must not be zero.
-    fn holders<'a>(
-        &'a self,
-        key: &'a Arc<Key>,
-        kind: Kind,
-        max_waiters: usize,
-        timeout: Duration,
-    ) -> BackendFuture<'a, Holders>;
-
     /// Returns the holders, and [listens](Listen::Yes) for changes if the store supports it. The
     /// cost does not depend on the number of waiters.
     fn watch<'a>(
@@ -277,34 +296,32 @@ pub(crate) trait Backend: Send + Sync + 'static {
         })
     }
 
-    /// Frees the state that the store keeps for notifying clients that [watch](Self::watch) a key.
-    fn unwatch<'a>(
-        &'a self,
-        key: &'a Arc<Key>,
-        kind: Kind,
-        timeout: Duration,
-    ) -> BackendFuture<'a, ()>;
+    // Optional: peculiarities of some stores.
 
-    /// Takes the lock away from all of its holders. Returns whether there were any.
-    fn force_release<'a>(
-        &'a self,
-        key: &'a Arc<Key>,
-        kind: Kind,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool>;
+    /// Returns the store as a [`Voting`] one, if it is a quorum.
+    fn voting(&self) -> Option<&dyn Voting> {
+        None
+    }
 
-    /// Takes the lock away from the holders with this owner label. Returns whether there were any.
-    fn force_release_owner<'a>(
-        &'a self,
-        key: &'a Arc<Key>,
-        kind: Kind,
-        owner: &'a str,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool>;
+    /// Returns whether the next attempt needs a new claim, because releases for this claim's value
+    /// may still be in flight.
+    fn is_spent(&self, claim: &Claim) -> bool {
+        claim.is_spent()
+    }
 
-    /// Returns this crate's locks whose keys start with `prefix`. This may take many requests, and
-    /// `timeout` applies to each of them separately.
-    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing>;
+    /// Returns the maximum number of fencing tokens that can be reserved in one request.
+    fn max_fence_block(&self) -> u64 {
+        u64::MAX
+    }
+
+    /// Returns the maximum time for which a failover will continue to hold back requests. This is
+    /// added to the timeout of a release.
+    fn max_failover_delay(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Called when we were granted a lock but never received the message.
+    fn on_missed_grant(&self) {}
 }
 
 impl fmt::Debug for dyn Backend {
