@@ -3,7 +3,7 @@
 pub(crate) mod campaign;
 mod instrument;
 #[cfg(feature = "metrics")]
-mod long_waits;
+mod wait_metrics;
 pub(crate) mod watch;
 
 use std::fmt;

@@ -55,7 +55,6 @@ mod dropped_permits;
 mod group;
 mod key_record;
 mod local_queue;
-mod long_waits;
 #[cfg(all(test, redlease_loom))]
 mod models;
 mod release;
@@ -65,6 +64,7 @@ mod schedule;
 mod tests;
 mod updates;
 mod user_set;
+mod wait_tracker;
 mod waiter;
 mod wakes;
 mod watched;
@@ -95,9 +95,9 @@ use crate::util::sync::Mutex;
 pub(crate) use crate::table::claim_record::{ClaimRecord, DueRequest, GrantedClaim, LeaseRef};
 pub(crate) use crate::table::group::Group;
 pub(crate) use crate::table::key_record::KeyState;
-pub(crate) use crate::table::long_waits::{LongWait, WaitCause};
 pub(crate) use crate::table::release::{ReleaseStep, ReleasesInProgress, RemovedLease};
 pub(crate) use crate::table::renewal_plan::Requester;
+pub(crate) use crate::table::wait_tracker::{LongWait, WaitCause};
 pub(crate) use crate::table::waiter::{LocalUser, NextStep, WakeReason, Wakeup};
 pub(crate) use crate::table::watched::{Reading, Subscription, WatchedKey};
 

@@ -14,7 +14,7 @@
 //! | loss | `loss.rs` |
 //! | `into_lease` | `owned_lock/transfer.rs` |
 //! | `close` | `close.rs` |
-//! | events about long waits | `long_waits.rs` |
+//! | events about long waits | `wait_reports.rs` |
 //! | the requests of a `Watch` | `watch.rs` |
 //!
 //! # Invariants
@@ -35,7 +35,6 @@
 
 mod close;
 mod in_flight;
-mod long_waits;
 mod loss;
 mod owned_lock;
 mod release;
@@ -43,6 +42,7 @@ mod renew;
 mod reports;
 mod settings;
 mod task;
+mod wait_reports;
 mod watch;
 
 use std::cell::Cell;

@@ -1,5 +1,5 @@
 //! Counts the waits of calls that time out or are cancelled, for the metrics. The watchdog counts
-//! calls that are still waiting (`table/long_waits.rs`).
+//! calls that are still waiting (`table/wait_tracker.rs`).
 
 use scopeguard::ScopeGuard;
 use tokio::time::Instant;

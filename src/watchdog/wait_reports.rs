@@ -1,4 +1,4 @@
-//! Reports the long waits that the lock table finds (`table/long_waits.rs`).
+//! Reports the long waits that the lock table finds (`table/wait_tracker.rs`).
 //!
 //! The DEBUG event for a wait of 50 ms is not emitted here. It belongs in the span of the waiting
 //! call, so `lock/instrument.rs` emits it.
