@@ -1,5 +1,5 @@
-//! Models taking turns on a quorum (`src/backend/quorum/turn.rs`), and searches exhaustively for a
-//! state in which a contender waits forever or two contenders hold the lock.
+//! Models nominations on a quorum (`src/backend/quorum/nomination.rs`), and searches exhaustively
+//! for a state in which a contender waits forever or two contenders hold the lock.
 //!
 //! # The model
 //!
@@ -59,8 +59,8 @@ struct Rules {
     skips_down_servers: bool,
     /// A dead waiter's queue entry or grant eventually expires.
     dead_waiters_expire: bool,
-    /// A contender gives up its turn if it cannot get the lock.
-    gives_up_failed_turn: bool,
+    /// A contender gives up its nomination if it cannot get the lock.
+    gives_up_failed_nomination: bool,
     /// The contender at the head of the queue asks all servers who the holder is.
     head_checks_all_servers: bool,
 }
@@ -70,7 +70,7 @@ const ALL_RULES: Rules = Rules {
     heartbeats_check_key: true,
     skips_down_servers: true,
     dead_waiters_expire: true,
-    gives_up_failed_turn: true,
+    gives_up_failed_nomination: true,
     head_checks_all_servers: true,
 };
 
@@ -101,7 +101,7 @@ struct Contender {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
     Waiting,
-    /// Requesting votes during its turn. `RandomRetry` requests them at random instead.
+    /// Requesting votes while nominated. `RandomRetry` requests them at random instead.
     Voting,
     RandomRetry,
     Holding,
@@ -116,7 +116,7 @@ enum Action {
     RequestVote(u8, u8),
     /// The round failed, so all votes are released except the one from the queue's server.
     ReleaseVotes(u8),
-    GiveUpTurn(u8),
+    GiveUpNomination(u8),
     RetryAtRandom(u8),
     RejoinQueue(u8),
     Release(u8),
@@ -305,8 +305,8 @@ impl Model for Setup {
                 Phase::Waiting => actions.push(Action::Heartbeat(c)),
                 Phase::Voting if contender.requested == all => {
                     actions.push(Action::ReleaseVotes(c));
-                    if self.rules.gives_up_failed_turn {
-                        actions.push(Action::GiveUpTurn(c));
+                    if self.rules.gives_up_failed_nomination {
+                        actions.push(Action::GiveUpNomination(c));
                     }
                 }
                 Phase::Voting => {
@@ -377,7 +377,7 @@ impl Model for Setup {
                 let queued_at = state.contenders[c as usize].queued_at;
                 state.release_votes(c, queued_at.map_or(0, bit), rules);
             }
-            Action::GiveUpTurn(c) => {
+            Action::GiveUpNomination(c) => {
                 state.release_votes(c, 0, rules);
                 if let Some(queued_at) = state.contenders[c as usize].queued_at.take() {
                     state.release(c, queued_at, rules);
@@ -544,9 +544,9 @@ fn p11_detects_dead_waiters_whose_entries_and_grants_never_expire() {
 }
 
 #[test]
-fn p11_detects_contenders_that_never_give_up_their_turn() {
+fn p11_detects_contenders_that_never_give_up_their_nomination() {
     assert!(is_stuck(Rules {
-        gives_up_failed_turn: false,
+        gives_up_failed_nomination: false,
         ..ALL_RULES
     }));
 }

@@ -53,7 +53,7 @@ impl Wait {
         }
     }
 
-    /// Returns whether the call may give up before a quorum's queue could give it a turn. Only such
+    /// Returns whether the call may give up before a quorum's queue could nominate it. Only such
     /// a call gets a rank, which tells its rivals that it yields to earlier calls.
     pub(super) fn ends_soon(self) -> bool {
         match self {

@@ -15,8 +15,8 @@
 //!   first to find the key free gets it. Our waiters still keep their order among themselves.
 //! * Whether a waiter is alive is determined by the server's wall clock, like every expiry in
 //!   Redis.
-//! * In a quorum, one server keeps the queue, and the queue only decides whose turn it is. See
-//!   `backend/quorum/turn.rs`.
+//! * In a quorum, one server keeps the queue, and the queue only nominates who asks for votes. See
+//!   `backend/quorum/nomination.rs`.
 //!
 //! # Protocol
 //!

@@ -102,7 +102,7 @@ async fn p11_a_silent_server_does_not_stall_handovers_without_pushes() {
 }
 
 /// The server that lost the key also keeps the queue, so each waiter takes the free key in turn.
-/// There are enough waiters that the first is back in the queue before the last has had its turn.
+/// There are enough waiters that the first is back in the queue before the last has been nominated.
 #[tokio::test]
 async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
     const WAITERS: usize = 12;
@@ -141,17 +141,17 @@ async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
         value.is_some_and(|value| value != guard.value())
     })
     .await;
-    let mut turns = HashSet::new();
+    let mut nominations = HashSet::new();
     let mut until = Instant::now() + DEADLINE;
     while !is_everywhere() {
-        // How long a turn takes depends on the machine, so each turn gets its own deadline. If a
-        // waiter restarts its turn because it got no reply in time, that counts as a new turn.
-        if turns.insert(server.get(lock.key())) {
+        // How long a nomination lasts depends on the machine, so each gets its own deadline. If a
+        // waiter starts over because it got no reply in time, that counts as a new nomination.
+        if nominations.insert(server.get(lock.key())) {
             until = Instant::now() + DEADLINE;
         }
         assert!(
-            turns.len() <= 2 * WAITERS,
-            "the holder's key must be restored within two turns per waiter"
+            nominations.len() <= 2 * WAITERS,
+            "the holder's key must be restored within two nominations per waiter"
         );
         assert!(
             Instant::now() < until,

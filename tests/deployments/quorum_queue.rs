@@ -122,8 +122,8 @@ async fn until_cleaned_up(servers: &Servers, lock: &Lock) {
     }
 }
 
-/// P11 allows a quorum to lose the order. If a waiter is slow to use its turn, the next one finds
-/// no holder and asks for votes too. One orderly round is enough, because ten waiters do not
+/// P11 allows a quorum to lose the order. If a waiter is slow to use its nomination, the next one
+/// finds no holder and asks for votes too. One orderly round is enough, because ten waiters do not
 /// acquire in order by chance.
 #[tokio::test]
 async fn waiters_of_ten_processes_acquire_in_fifo_order() {
@@ -265,7 +265,7 @@ async fn p11_a_stale_key_on_the_queue_server_does_not_block_waiters() {
     assert_eq!(order, Vec::from_iter(0..10));
 }
 
-/// The dead waiter gets its turn but never requests votes, and its key on the queue server expires.
+/// The dead waiter is nominated but never requests votes, and its key on the queue server expires.
 #[tokio::test]
 async fn p11_a_dead_waiter_is_skipped() {
     let servers = Servers::start(3);
@@ -299,7 +299,7 @@ async fn p11_a_dead_waiter_is_skipped() {
 }
 
 #[tokio::test]
-async fn p10_a_waiter_that_gives_up_leaves_nothing_and_passes_its_turn_on() {
+async fn p10_a_waiter_that_gives_up_leaves_nothing_and_passes_its_nomination_on() {
     let _descriptors = reserve_descriptors(TEN_WAITERS_DESCRIPTORS).await;
     let servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
@@ -442,7 +442,7 @@ async fn p8_tokens_for_local_waiters_are_also_reserved_on_a_server_whose_vote_wa
         poll_pending(&mut call);
         tokio::spawn(call)
     };
-    let turn = wait();
+    let nominated = wait();
     let writer = format!("{counter}-owner");
     // A first attempt is rolled back immediately, whereas a vote that is kept stays in place.
     let mut seen = 0;
@@ -457,7 +457,7 @@ async fn p8_tokens_for_local_waiters_are_also_reserved_on_a_server_whose_vote_wa
     .await;
     let behind = wait();
     let () = servers.0[other].command(&["DEL", &key]);
-    turn.await.unwrap();
+    nominated.await.unwrap();
     behind.await.unwrap();
     let handed_over = [tokens.recv().await.unwrap(), tokens.recv().await.unwrap()];
     assert!(handed_over[0] < handed_over[1]);

@@ -120,8 +120,8 @@ struct QueuedClaim {
     /// The server whose queue the claim is in.
     member: usize,
     entry: WaiterEntry,
-    /// When the claim first failed to win a majority during its turn.
-    first_failed_turn: Option<Instant>,
+    /// When the claim first failed to win a majority while nominated.
+    first_failed_nomination: Option<Instant>,
 }
 
 impl ClaimState {
@@ -209,7 +209,7 @@ impl ClaimState {
     }
 
     /// Returns the vote from the server whose queue is in use. The claim keeps this vote until its
-    /// turn ends.
+    /// nomination ends.
     pub(super) fn kept_vote(&self) -> Option<Vote> {
         let member = self.queue_member()?;
         self.state.lock().at(member).vote
@@ -261,7 +261,7 @@ impl ClaimState {
         let queued = state.queued.get_or_insert_with(|| QueuedClaim {
             member,
             entry: entry(),
-            first_failed_turn: None,
+            first_failed_nomination: None,
         });
         queued.member == member
     }
@@ -278,11 +278,11 @@ impl ClaimState {
         state.queued.as_ref().map(|queued| f(&queued.entry))
     }
 
-    /// Records that the claim failed to win a majority during its turn. Returns the time since the
+    /// Records that the claim failed to win a majority while nominated. Returns the time since the
     /// first such failure, or `None` if the claim is not in a queue.
-    pub(super) fn record_failed_turn(&self) -> Option<Duration> {
+    pub(super) fn record_failed_nomination(&self) -> Option<Duration> {
         let mut state = self.state.lock();
-        let since = &mut state.queued.as_mut()?.first_failed_turn;
+        let since = &mut state.queued.as_mut()?.first_failed_nomination;
         Some(since.get_or_insert_with(Instant::now).elapsed())
     }
 

@@ -46,8 +46,8 @@
 //! 5. **Release**: the release is sent to all servers, including those that never replied. The only
 //!    exceptions are servers that refused every request to set the key. If the release fails on a
 //!    server, it is retried (see [`backlog`]).
-//! 6. **Wait**: contenders wait in the queue of a single server, which decides whose turn it is to
-//!    ask for votes (see [`turn`]).
+//! 6. **Wait**: contenders wait in the queue of a single server, which nominates one of them to
+//!    ask for votes (see [`nomination`]).
 //!
 //! Replies that arrive after the majority are handled in the background, on the runtime that sent
 //! the request. A late grant is kept, or released if its contender no longer wants it. If that
@@ -61,12 +61,12 @@ mod holder;
 mod list;
 mod majority;
 mod member;
+mod nomination;
 mod release;
 mod renew;
 mod repair;
 mod server;
 mod split_vote;
-mod turn;
 mod votes;
 mod waiters;
 
@@ -113,7 +113,7 @@ pub(crate) struct Quorum {
     name: Arc<str>,
     waiters: Arc<Waiters>,
     /// Until this time, contenders retry at random intervals instead of queueing. Set when a
-    /// contender's turn has lasted too long without it getting the lock (see [`turn`]).
+    /// contender has been nominated for too long without getting the lock (see [`nomination`]).
     queueless_until: Mutex<Option<Instant>>,
     /// When a majority last replied.
     last_majority: Mutex<Instant>,

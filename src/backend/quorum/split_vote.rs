@@ -1,8 +1,8 @@
 //! Resolves a split vote between contenders that will not wait, such as callers of `try_lock`.
 //!
 //! Contenders that ask for a free lock at the same time can each get the votes of a minority. Those
-//! that wait are then ordered by the [queue](super::turn). The others would all report the lock as
-//! taken, and the job that it guards would run nowhere.
+//! that wait are then ordered by the [queue](super::nomination). The others would all report the
+//! lock as taken, and the job that it guards would run nowhere.
 //!
 //! # Protocol
 //!
@@ -19,7 +19,7 @@
 //! per round trip, and the pause keeps the others away until its next request has arrived.
 //!
 //! A value without a rank counts as earlier than all others, so it is never waited for. This covers
-//! other libraries and the calls that keep waiting, which do not yield during their turn or once
+//! other libraries and the calls that keep waiting, which do not yield while nominated or once
 //! they hold the lock. A lease that is handed over within a process keeps its value and its rank.
 //!
 //! Only a majority grants a lock (T1), so exclusion does not depend on ranks or on the clocks
@@ -44,7 +44,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::majority::Stragglers;
-use crate::backend::quorum::turn::FIRST_ROUND_DELAY;
+use crate::backend::quorum::nomination::FIRST_ROUND_DELAY;
 use crate::backend::quorum::{ACQUIRE_TTL_DIVISOR, Quorum};
 use crate::backend::{Attempt, Claim, Fences};
 use crate::error::Fault;

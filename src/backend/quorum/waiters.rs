@@ -1,5 +1,5 @@
 //! Tracks the callers in this process that are waiting in a quorum's queue, and wakes one when a
-//! server announces its turn.
+//! server nominates it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use crate::backend::{Grant, PushListener};
 
 /// The prefix on the value in a message that only asks the first waiter for a heartbeat, rather
-/// than announcing its turn. See `lua/include/wake_first.lua`.
+/// than nominating it. See `lua/include/wake_first.lua`.
 const WAKE_PREFIX: &str = "first:";
 
-/// The waiting claims, keyed by value. A claim is *called* once its turn has been announced.
+/// The waiting claims, keyed by value. A claim is *called* once its nomination has been announced.
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
     /// Whether each claim has been called.
@@ -30,7 +30,7 @@ impl Waiters {
         }
     }
 
-    /// Records that a server has announced the turn of the claim with this value. Returns whether
+    /// Records that a server has nominated the claim with this value. Returns whether
     /// to report the grant, which is `false` if the waiter has already been called.
     pub(super) fn notify(&self, value: &str) -> bool {
         match self.waiting.lock().get_mut(value) {
@@ -49,12 +49,12 @@ pub(super) struct WaiterEntry {
 }
 
 impl WaiterEntry {
-    /// Stops announcements of the claim's turn from waking the waiter.
+    /// Stops announcements of the claim's nomination from waking the waiter.
     pub(super) fn mark_notified(&self) {
         self.set_notified(true);
     }
 
-    /// Lets the next announcement of the claim's turn wake the waiter.
+    /// Lets the next announcement of the claim's nomination wake the waiter.
     pub(super) fn clear_notified(&self) {
         self.set_notified(false);
     }

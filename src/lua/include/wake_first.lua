@@ -12,7 +12,7 @@ local function wake_first(now, ends, caller)
   local rest, beat, _, fences, stamp, sixth, _, eighth = living(redis.pcall('HGET', KEYS[4], first), now)
   -- A waiter sends a heartbeat after each third of its `life`.
   if rest and ends < beat + math.ceil((now - beat + rest) / 3) then
-    -- A quorum waiter treats any message that contains its value as the start of its turn, so add a
+    -- A quorum waiter treats any message that contains its value as its nomination, so add a
     -- prefix to the value (see `backend/quorum/waiters.rs`). Earlier releases ignore such a
     -- message.
     local value = fences == 0 and 'first:' .. first or first

@@ -4,9 +4,9 @@ mod claim_state;
 mod fence;
 mod holder;
 mod member;
+mod nomination;
 mod renew;
 mod split_vote;
-mod turn;
 
 use std::slice;
 

@@ -51,7 +51,7 @@ impl Server {
             | Script::Adopt
             | Script::SharedAcquire
             | Script::SharedAdopt => true,
-            // In a quorum, the queue only decides whose turn it is (T1). It has to stay on the same
+            // In a quorum, the queue only nominates a waiter (T1). It has to stay on the same
             // server, because that is where other processes expect it.
             Script::Enqueue | Script::SharedEnqueue => self.mode == ServerMode::Standalone,
             _ => false,

@@ -7,7 +7,7 @@
 //!
 //! Its queue works like the queue of a standalone server (`acquire/wait_in_redis.rs`, `queue.lua`).
 //! Waiters send *heartbeats* to show that they are alive, and a release grants that server's key to
-//! the first waiter. In a quorum, however, this grant only announces whose *turn* it is to ask all
+//! the first waiter. In a quorum, however, this grant only *nominates* that waiter to ask all
 //! of the servers.
 //!
 //! # Protocol
@@ -21,9 +21,9 @@
 //!    the waiter's key, so it votes for the waiter immediately.
 //! 3. Servers that refuse are asked again a few times in quick succession, because the release may
 //!    not have reached them yet. If that fails, the waiter releases all of its votes except the
-//!    queue server's. As long as it keeps that vote, no other waiter gets a turn. Its next
+//!    queue server's. As long as it keeps that vote, no other waiter is nominated. Its next
 //!    heartbeat renews the vote and asks the other servers again.
-//! 4. If a waiter's turn has lasted for [`MAX_TURN`] without it getting the lock, there are two
+//! 4. If a waiter has been nominated for [`MAX_NOMINATION`] without getting the lock, there are two
 //!    possible causes. Other contenders may be using a different server's queue, because they name
 //!    the servers differently or can reach different ones. Alternatively, the holder may be missing
 //!    its key on the queue server and be unable to get it back.
@@ -32,11 +32,11 @@
 //!    retry at random intervals whenever there is no holder, and release their votes if they fall
 //!    short of a majority. They stay out of the queue until the holder has its key on the queue
 //!    server. If they came back earlier and there were many processes, one of them would always
-//!    have the turn there.
+//!    be nominated there.
 //! 5. The key on the queue server can be stale, meaning that no majority has it. This happens if a
 //!    release never reached that server, or if the server was down and came back with its old data.
 //!    A waiter that is still first on its next heartbeat therefore asks all servers who the holder
-//!    is. If there is none, it asks for votes as if it were its turn.
+//!    is. If there is none, it asks for votes as if it were nominated.
 //!
 //! # Invariants
 //!
@@ -46,7 +46,7 @@
 //!   therefore do not depend on the queue.
 //! * **T2 No contender waits forever.** Every wait is bounded by a heartbeat or a poll. A queue is
 //!   abandoned if its server does not reply or other contenders are not using it. A waiter that
-//!   dies is skipped after its waiter TTL, or after the lock's TTL if it dies during its turn.
+//!   dies is skipped after its waiter TTL, or after the lock's TTL if it dies while nominated.
 //! * **T3 Nothing is left behind.** A contender that may be in a server's queue sends `leave`,
 //!   which removes it and passes on any lock that it was granted. A grant to a contender that has
 //!   already left is passed on too.
@@ -79,10 +79,10 @@ const MAX_ROUNDS: u32 = 4;
 /// The delays between these rounds.
 pub(super) const FIRST_ROUND_DELAY: Duration = Duration::from_micros(500);
 const MAX_ROUND_DELAY: Duration = Duration::from_millis(4);
-/// A waiter whose turn has lasted longer than this leaves the queue. Every release should have
-/// arrived by then.
-const MAX_TURN: Duration = Duration::from_millis(250);
-/// How long this process's contenders ignore the queues after a turn has lasted too long.
+/// A waiter that has been nominated for longer than this leaves the queue. Every release should
+/// have arrived by then.
+const MAX_NOMINATION: Duration = Duration::from_millis(250);
+/// How long this process's contenders ignore the queues after a nomination has lasted too long.
 const QUEUELESS_PERIOD: Duration = Duration::from_secs(3);
 /// If no majority has replied for this long, waiters query all servers to check that a majority is
 /// still up.
@@ -95,14 +95,14 @@ enum QueueStep {
     /// Return this reply without asking for votes.
     KeepWaiting(HeartbeatReply),
     /// Ask for votes, because the queue server has granted its key to this waiter.
-    OurTurn,
+    Nominated,
     /// Ask for votes, because this waiter is first and the key on the queue server is stale (step
     /// 5).
     NoHolder,
 }
 
 impl Quorum {
-    /// Sends a heartbeat, and asks for votes if it is the claim's turn.
+    /// Sends a heartbeat, and asks for votes if the claim is nominated.
     pub(super) async fn enqueue(
         &self,
         claim: &Arc<Claim>,
@@ -117,20 +117,20 @@ impl Quorum {
             return self.try_without_queue(claim, fences, timeout).await;
         }
         let timeout = timeout.min(claim.ttl / ACQUIRE_TTL_DIVISOR);
-        let has_turn = match self.queue_step(claim, timeout).await? {
+        let is_nominated = match self.queue_step(claim, timeout).await? {
             QueueStep::KeepWaiting(reply) => return Ok(reply),
-            QueueStep::OurTurn => true,
+            QueueStep::Nominated => true,
             QueueStep::NoHolder => false,
         };
 
-        // Ignore announcements of our turn while we are already asking for votes.
+        // Ignore announcements of our nomination while we are already asking for votes.
         state.with_entry(WaiterEntry::mark_notified);
         let reply = self.contend(claim, fences, timeout).await;
         state.with_entry(WaiterEntry::clear_notified);
         let reply = reply?;
 
-        if has_turn && matches!(reply, HeartbeatReply::Waiting(_)) {
-            self.on_failed_turn(state);
+        if is_nominated && matches!(reply, HeartbeatReply::Waiting(_)) {
+            self.on_failed_nomination(state);
         }
         Ok(reply)
     }
@@ -142,15 +142,15 @@ impl Quorum {
             return Ok(self.renew_kept_vote(claim, vote, timeout).await);
         }
         if state.with_entry(WaiterEntry::is_notified) == Some(true) {
-            return Ok(QueueStep::OurTurn);
+            return Ok(QueueStep::Nominated);
         }
-        // Release any votes that arrived after our turn ended, because they would block other
+        // Release any votes that arrived after our nomination ended, because they would block other
         // contenders.
         self.release_votes(claim, timeout).await;
         let has_waited = state.queue_member().is_some();
         let reply = self.send_heartbeat(claim, timeout).await?;
         let is_first = match &reply {
-            HeartbeatReply::Granted { .. } => return Ok(QueueStep::OurTurn),
+            HeartbeatReply::Granted { .. } => return Ok(QueueStep::Nominated),
             HeartbeatReply::Waiting(position) => position.first,
         };
 
@@ -160,7 +160,7 @@ impl Quorum {
         if !must_ask_for_holder || state.has_ended() {
             return Ok(QueueStep::KeepWaiting(reply));
         }
-        // If our turn is announced in the meantime, this task is woken and no longer needs the
+        // If we are nominated in the meantime, this task is woken and no longer needs the
         // answer.
         let notified = poll_fn(|_| match state.with_entry(WaiterEntry::is_notified) {
             Some(true) => Poll::Ready(()),
@@ -168,7 +168,7 @@ impl Quorum {
         });
         let holder = tokio::select! {
             biased;
-            () = notified => return Ok(QueueStep::OurTurn),
+            () = notified => return Ok(QueueStep::Nominated),
             holder = self.holder(&claim.key, timeout) => holder,
         };
         match holder {
@@ -178,8 +178,8 @@ impl Quorum {
         }
     }
 
-    /// Extends the queue server's vote. As long as the claim keeps this vote, no other waiter gets
-    /// a turn.
+    /// Extends the queue server's vote. As long as the claim keeps this vote, no other waiter is
+    /// nominated.
     async fn renew_kept_vote(
         &self,
         claim: &Arc<Claim>,
@@ -201,7 +201,7 @@ impl Quorum {
                 deadline: Some(deadline),
             }) if deadline <= latest_deadline => {
                 state.set_vote(Vote { deadline, ..vote });
-                QueueStep::OurTurn
+                QueueStep::Nominated
             }
             _ => QueueStep::KeepWaiting(restart_with_new_claim(state)),
         }
@@ -211,12 +211,12 @@ impl Quorum {
         self.last_majority.lock().elapsed() > MAX_MAJORITY_SILENCE
     }
 
-    /// Called when a waiter failed to win a majority during its turn. If the turn has lasted too
-    /// long, this process's contenders leave the queue (step 4).
-    fn on_failed_turn(&self, state: &ClaimState) {
+    /// Called when a waiter failed to win a majority while nominated. If the nomination has lasted
+    /// too long, this process's contenders leave the queue (step 4).
+    fn on_failed_nomination(&self, state: &ClaimState) {
         if state
-            .record_failed_turn()
-            .is_some_and(|lasted| lasted > MAX_TURN)
+            .record_failed_nomination()
+            .is_some_and(|lasted| lasted > MAX_NOMINATION)
         {
             *self.queueless_until.lock() = Some(Instant::now() + QUEUELESS_PERIOD);
             state.end();
@@ -231,7 +231,7 @@ impl Quorum {
     ) -> Result<HeartbeatReply, Fault> {
         let state = state_of(claim);
         let mut faults = Vec::new();
-        // Create the entry before sending the first heartbeat, because our turn can be announced
+        // Create the entry before sending the first heartbeat, because we can be nominated
         // before this task sees the reply.
         let new_entry = || self.waiters.add(&claim.value);
         let entry = state.queue_member().is_none().then(new_entry);
@@ -269,7 +269,7 @@ impl Quorum {
             } = reply
                 && state.with_entry(WaiterEntry::is_notified) == Some(false)
             {
-                // The server announced our turn, but the push never arrived. Report it here,
+                // The server announced our nomination, but the push never arrived. Report it here,
                 // because the contender does not know which server it was.
                 server.backend.on_missed_grant();
             }

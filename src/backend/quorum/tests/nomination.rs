@@ -119,7 +119,7 @@ async fn p2_a_claim_is_not_granted_while_one_of_its_votes_is_being_released() {
     let f = Fixture::new(3);
     let (old, claim) = (f.taken_at(0, "old").await, f.claim("a"));
     f.stores[2].always(Some(InjectedFault::Lag(LATE)));
-    // On the second pass the claim asks for votes, because its turn has been announced.
+    // On the second pass the claim asks for votes, because it has been nominated.
     for is_notified in [false, true] {
         assert!(!is_notified || f.quorum.waiters.notify(&claim.value));
         assert!(matches!(
@@ -147,7 +147,7 @@ async fn p2_a_claim_is_not_granted_while_one_of_its_votes_is_being_released() {
 
 /// The announcement and the reply to the first heartbeat can arrive together.
 #[tokio::test(start_paused = true)]
-async fn a_turn_that_is_announced_before_the_first_reply_is_not_reported_as_missed() {
+async fn a_nomination_that_is_announced_before_the_first_reply_is_not_reported_as_missed() {
     for (announcements, missed) in [(1, 0), (0, 1)] {
         let f = Fixture::new(3);
         let holder = f.granted("other").await;
