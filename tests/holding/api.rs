@@ -239,8 +239,8 @@ async fn one_locker_serves_both_apis() {
     assert!(matches!(closed, Err(Error::Closed { .. })), "{closed:?}");
 }
 
-/// Returns the names of the public functions in these modules.
-fn public_functions(modules: &[&str]) -> BTreeSet<String> {
+/// Returns the public methods in these modules, each as `Type::name`.
+fn public_methods(modules: &[&str]) -> BTreeSet<String> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
     for module in modules {
@@ -252,12 +252,16 @@ fn public_functions(modules: &[&str]) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for file in files {
         let text = fs::read_to_string(file).unwrap();
+        let mut type_name = "";
         for line in text.lines() {
+            if let Some(rest) = line.strip_prefix("impl ") {
+                type_name = rest.trim_end_matches(" {");
+            }
             let rest = line.strip_prefix("    pub ").unwrap_or_default();
             let rest = rest.strip_prefix("async ").unwrap_or(rest);
             if let Some(rest) = rest.strip_prefix("fn ") {
                 let end = rest.find(['(', '<']).unwrap();
-                names.insert(rest[..end].to_owned());
+                names.insert(format!("{type_name}::{}", &rest[..end]));
             }
         }
     }
@@ -266,21 +270,35 @@ fn public_functions(modules: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn each_async_method_has_a_blocking_counterpart() {
-    let here = public_functions(&["blocking"]);
-    let mut there = public_functions(&["guard", "lock", "locker"]);
-    // A closure cannot be interrupted.
-    assert!(there.remove("run_until_lost") && there.remove("run_until_ended"));
-    // The blocking `run` is deprecated, and does not report a loss.
-    assert!(there.remove("run"));
-    there.insert("run_checked".to_owned());
-    // This belongs to the in-memory store. A blocking locker is converted from its result.
-    assert!(there.remove("locker"));
-    // Async code can use `tokio::time::timeout` instead.
-    there.extend(["changed_within", "elected_within", "ends_within"].map(String::from));
-    assert_eq!(here, there);
+    let blocking = public_methods(&["blocking"]);
+    let not_blocking = public_methods(&["guard", "lock", "locker"]);
+    assert_eq!(
+        Vec::from_iter(not_blocking.difference(&blocking)),
+        [
+            // A blocking locker is converted from this method's result.
+            "InMemory::locker",
+            // The blocking `run` is deprecated, and does not report a loss.
+            "Lock::run",
+            // A closure cannot be interrupted.
+            "LockGuard::run_until_lost",
+            "Term::run_until_ended",
+        ],
+        "only these methods should lack a blocking counterpart"
+    );
+    assert_eq!(
+        Vec::from_iter(blocking.difference(&not_blocking)),
+        // `run_checked` takes the place of `run`. For the others, async code can use a timeout.
+        [
+            "Campaign::elected_within",
+            "Lock::run_checked",
+            "Term::ends_within",
+            "Watch::changed_within",
+        ],
+        "only these methods should lack an async counterpart"
+    );
     assert!(
-        here.len() > 40,
-        "expected to find more than 40 methods in the source: {here:?}"
+        blocking.len() > 80,
+        "expected to find more than 80 methods in the source: {blocking:?}"
     );
 }
 
