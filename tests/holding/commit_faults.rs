@@ -40,14 +40,19 @@ async fn assert_refused(server: &Server, guard: LockGuard, reason: LostReason) {
         guard.lost().cancelled(),
     )
     .await;
-    let before = scripts(server);
-    let again = guard.commit::<()>(pipe().set("written", 1)).await;
-    assert!(matches!(again, Err(Error::Lost(_))), "{again:?}");
-    assert_eq!(
-        scripts(server),
-        before,
-        "a commit on a lost guard must not send a request"
-    );
+    // The watchdog may still be releasing the guard's other keys, so one quiet commit is enough.
+    let commit_until_quiet = async {
+        loop {
+            let before = scripts(server);
+            let again = guard.commit::<()>(pipe().set("written", 1)).await;
+            assert!(matches!(again, Err(Error::Lost(_))), "{again:?}");
+            if scripts(server) == before {
+                break;
+            }
+        }
+    };
+    let what = "a commit on a lost guard sends no request";
+    within(DEADLINE, what, commit_until_quiet).await;
 }
 
 #[tokio::test]
