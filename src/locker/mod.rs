@@ -185,23 +185,8 @@ impl Locker {
     /// the lock only exists to avoid duplicate work.
     ///
     /// **Follow the [rules in the guide](crate::guide::deployments#quorum-redlock)** when you
-    /// configure and restart the servers. Otherwise, two processes can end up holding the same
-    /// lock.
-    ///
-    /// # Changing the servers
-    ///
-    /// Add or remove only **one** server per rollout. This guarantees that every majority of the
-    /// old list overlaps with every majority of the new one. Do not start the next rollout until
-    /// all processes that use the old list have stopped.
-    ///
-    /// | change | server lists, one per rollout |
-    /// |---|---|
-    /// | grow from three servers to five | `a b c`, `a b c d`, `a b c d e` |
-    /// | replace `c` with `d` | `a b c`, `a b c d`, `a b d` |
-    ///
-    /// Start a server before the rollout that adds it, and only stop a server after the rollout
-    /// that removes it. A new server has no fencing counters yet, so the order of fencing tokens is
-    /// then only as accurate as the wall clocks.
+    /// configure, restart, add or remove servers. Otherwise, two processes can end up holding the
+    /// same lock.
     ///
     /// # Limits
     ///

@@ -300,8 +300,10 @@ mod tests {
 
     #[test]
     fn client_commands_match_the_guide() {
-        let code = include_str!("../../../docs/deployments.md").split('`');
-        let in_guide: Vec<_> = code.filter(|code| code.starts_with("CLIENT ")).collect();
+        // A command ends with its code span, or with its part of a shell command line.
+        let pieces = include_str!("../../../docs/deployments.md").split(['`', '&', '\n']);
+        let commands = pieces.filter_map(|piece| Some(piece[piece.find("CLIENT ")?..].trim_end()));
+        let in_guide: Vec<_> = commands.collect();
         let mut sent = vec![format!("CLIENT PAUSE {WRITE_PAUSE} WRITE")];
         sent.extend(KILLED_CLIENT_TYPES.map(|kind| format!("CLIENT KILL TYPE {kind}")));
         assert_eq!(in_guide, sent);
