@@ -14,6 +14,9 @@ use crate::util::clock::Clock;
 /// failures, which affect every locker on the store. Cloning an `InMemory` returns another handle
 /// to the same store.
 ///
+/// Fencing tokens start at 1 in every new store, so a database that remembers tokens from an
+/// earlier run rejects valid writes.
+///
 /// # Examples
 ///
 /// ```

@@ -435,6 +435,9 @@ impl Locker {
     /// only shared between this locker and its clones. To share locks between several lockers, as
     /// separate processes would, or to simulate outages, use [`InMemory`].
     ///
+    /// [Fencing tokens](LockGuard::fencing_token) start at 1 in every new store, so a database that
+    /// remembers tokens from an earlier run rejects valid writes.
+    ///
     /// # Panics
     ///
     /// Panics if the watchdog thread cannot be spawned.
