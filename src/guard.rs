@@ -796,8 +796,10 @@ impl LockGuard {
     /// * Integer replies of 2^53 or more lose precision. You can convert them to a float, but
     ///   converting them to an integer fails.
     /// * Replies use the RESP2 format. You will only notice this if you ask for a `redis::Value`.
-    /// * Commands that are not allowed in scripts, such as `SUBSCRIBE`, fail. Blocking commands
-    ///   such as `BLPOP` return without blocking.
+    /// * Commands that are not allowed in scripts, such as `SUBSCRIBE`, fail.
+    /// * Use the commands that do not block, such as `LPOP` instead of `BLPOP`, and `XREAD` without
+    ///   `BLOCK`. On Redis 6.2 and 7.0, `BLPOP` fails, and `XREAD` with `BLOCK` also fails on 7.2.
+    ///   Servers that accept them return without blocking.
     ///
     /// # Cancel safety
     ///

@@ -86,9 +86,11 @@ const MAX_NAME_WARNINGS: usize = 10;
 ///
 /// # Waiting
 ///
-/// Locks are fair. Waiters are served in FIFO order, and are notified when it is their turn rather
-/// than having to poll. The guide explains [how waiting works](crate::guide::primitives#waiting),
-/// and [what each operation costs](crate::guide::primitives#what-it-costs).
+/// Locks are fair: processes take turns, and each serves its own tasks in FIFO order. There is no
+/// single order across the tasks of all processes. Waiters are notified when it is their turn
+/// rather than having to poll. The guide explains [how waiting
+/// works](crate::guide::primitives#waiting), and [what each operation
+/// costs](crate::guide::primitives#what-it-costs).
 ///
 /// # Names in other libraries
 ///
@@ -740,7 +742,8 @@ impl Lock {
     ///
     /// If the holder crashes or transfers the lock with
     /// [`into_lease`](crate::LockGuard::into_lease), this option has no effect and only the TTL
-    /// applies. By default, there is no minimum.
+    /// applies. Nor does it have an effect if the key expires before the guard is dropped, for
+    /// example after [`max_hold`](Self::max_hold). By default, there is no minimum.
     ///
     /// When used with [permits](crate::Locker::permit), this option acts as a rate limiter: at most
     /// `limit` permits can be acquired in any period of this length. It can take up to a second for

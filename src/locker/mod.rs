@@ -495,10 +495,10 @@ impl Locker {
     /// The lock can be held by any number of readers or by a single [`writer`](Self::writer). This
     /// method does not contact Redis.
     ///
-    /// The lock is fair and serves waiters in FIFO order: a writer waits for the readers that came
-    /// before it, and readers that come later wait for the writer. For this reason, a task that
-    /// holds a read lock must not acquire a second one on the same key. If a writer arrived in
-    /// between, the task would deadlock.
+    /// The lock is [fair](Lock#waiting), and readers and writers share one queue: a writer waits
+    /// for the readers that are ahead of it, and readers that are behind it wait for the writer.
+    /// For this reason, a task that holds a read lock must not acquire a second one on the same
+    /// key. If a writer arrived in between, the task would deadlock.
     ///
     /// Read-write locks are not supported on a quorum, where acquiring one fails with
     /// [`Error::Invalid`]. See [`guide::primitives`](crate::guide::primitives) for more details.
@@ -556,8 +556,9 @@ impl Locker {
     ///
     /// At most `limit` permits can be held at the same time. This method does not contact Redis.
     ///
-    /// The semaphore is fair: waiters are served in FIFO order, regardless of how many permits they
-    /// request. If a holder crashes, its permits become available again when its own TTL expires.
+    /// The semaphore is [fair](Lock#waiting): processes take turns, and each serves its own tasks
+    /// in FIFO order, regardless of how many permits they request. If a holder crashes, its permits
+    /// become available again when its own TTL expires.
     ///
     /// The limit is a property of the handle, not of the key. If handles to the same key have
     /// different limits, each acquire is checked against the limit of its own handle. Using a lower
@@ -624,7 +625,7 @@ impl Locker {
     ///
     /// # Waiting
     ///
-    /// Each key has its own FIFO queue. While a call waits for one key, it holds all keys that sort
+    /// Each key has its own queue. While a call waits for one key, it holds all keys that sort
     /// before it, which makes them unavailable to other callers. If it loses one of those keys
     /// while waiting, it releases all of them and starts over. If you stop polling a waiting call
     /// without dropping it, it keeps its keys for at most 1.5 seconds plus one TTL.

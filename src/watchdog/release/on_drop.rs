@@ -1,5 +1,6 @@
-//! Releases a lock when its guard is dropped. Dropping never waits for Redis (P12). It either hands
-//! the lock to a local waiter or queues the release for the watchdog.
+//! Releases a lock when its guard is dropped, by handing the lock to a local waiter or queueing the
+//! release for the watchdog. Neither waits for Redis. If the guard is the locker's last handle,
+//! dropping that handle then waits for the release (P12, `exit.rs`).
 
 use std::mem;
 use std::sync::Arc;
