@@ -102,44 +102,8 @@ impl Locker {
     /// may evict locks, or if it is a replica that accepts writes. These warnings require RESP3 and
     /// permission to run `INFO`.
     ///
-    /// # DNS-based failover
-    ///
-    /// If the host name starts pointing to a different server, the locker switches over as soon as
-    /// one of its connections breaks, and then replaces its other connections too. With RESP2, or
-    /// without permission to publish, each connection stays on its current server until that
-    /// connection breaks.
-    ///
-    /// The old master may keep running after it has been replaced, in which case no connection
-    /// breaks. If you use [`Builder::wait_for_replicas`] or `min-replicas-to-write`, the locker
-    /// notices that the replicas are gone, and opens a new connection once per second to see where
-    /// the name points. If you use neither, or if the locker only reads, it stays on the old master
-    /// until that server is turned into a replica. `holder`, `watch` and `list` only accept replies
-    /// from a replica while its link to the master is up. It takes a replica `repl-timeout` to
-    /// detect that the link has stopped responding.
-    ///
-    /// **A manual failover can result in two holders** unless you [pause writes
-    /// first](crate::guide::deployments#planned-maintenance). Lockers keep using the old master for
-    /// one to two seconds, until its last replica has disconnected. Leases that began before this
-    /// window are not affected. A lock acquired during the window is lost, and another process can
-    /// hold it at the same time until the first holder reaches the new master, which takes one TTL
-    /// in the worst case. A lock released during the window stays taken for one TTL.
-    ///
-    /// # URLs from other clients
-    ///
-    /// The URL formats of fred and Lettuce are also accepted: `redis-cluster://a?node=b`,
-    /// `redis-sentinel://a,b/1#mymaster`, and the `sentinelServiceName` and `sentinelMasterId`
-    /// options. In these formats, write a password without a user name as `:password@`. The `addr`
-    /// option of go-redis works in cluster and Sentinel URLs. Celery's `sentinel://a;sentinel://b`
-    /// is rejected with [`Error::Invalid`], because it does not include the name of the master.
-    ///
-    /// If the URL has a user name but no password, the locker logs in with an empty password.
-    ///
-    /// Other options are ignored with a warning. The exception is an option whose name refers to a
-    /// server, a database, a user or TLS, and whose value contradicts the rest of the URL, such as
-    /// `?ssl=true` or `?defaultDatabase=2`. Such an option is rejected with [`Error::Invalid`].
-    ///
-    /// Errors and logs never include the full URL. They only show hosts, ports and the name of the
-    /// master.
+    /// The guide describes [other URL formats and options](crate::guide::deployments#urls), and how
+    /// the locker follows a [DNS-based failover](crate::guide::deployments#one-server).
     ///
     /// # Cancel safety
     ///
@@ -190,19 +154,9 @@ impl Locker {
     ///
     /// # Limits
     ///
-    /// * Four servers do not tolerate more failures than three, and a server that is listed under
-    ///   two names only counts once. The locker logs a warning in both cases.
-    /// * The locker needs RESP3 to detect that a server is a replica or is listed under two names.
-    ///   Detecting the latter also requires permission to run `INFO`.
     /// * A server that restarts without its data is missing each lock until that lock is next
     ///   renewed. If a second server is missing the same lock, there can be two holders. Use
     ///   [`Builder::restart_grace`] to prevent this. Failing over to a replica can also lose locks.
-    /// * If only a minority of the servers deny a permission, the locker logs a warning instead of
-    ///   returning an error.
-    /// * Waiters queue on a *single* server, the first in name order that responds. If that server
-    ///   fails, or if processes use different names for the servers, the order of the waiters is
-    ///   lost and a handover can take a few seconds longer. For this reason, give all processes the
-    ///   same URLs.
     /// * `try_lock` does not queue, and neither does the first attempt to lock a key that was
     ///   recently free. Simultaneous attempts can therefore split the vote, which [makes the calls
     ///   slower](Lock::try_lock). All of them can still fail if one caller crashes or is cancelled.
@@ -303,17 +257,8 @@ impl Locker {
     /// failover. The failover can also undo a `renew` or `extend` call made between the promotion
     /// and its announcement, and only the watchdog's automatic renewals repair this.
     ///
-    /// # Missing permissions
-    ///
-    /// The following parts of the [ACL rules](crate::guide::data#permissions) are optional:
-    ///
-    /// | missing permission | effect |
-    /// |---|---|
-    /// | `role` on the master | The locker uses `info` instead. If both are missing, connecting fails. |
-    /// | `sentinel\|master` | The locker cannot tell which sentinel is up to date, so it follows the majority. |
-    /// | `subscribe` or `&+switch-master` on a sentinel | The locker polls all sentinels once per second. |
-    /// | `&+promoted-slave` | The locker notices a failover roughly 100 ms later. |
-    /// | `&+try-failover` | Leases acquired and releases sent in the first second of a `SENTINEL FAILOVER` are lost. |
+    /// The guide lists the [ACL rules](crate::guide::data#permissions) for the master and the
+    /// sentinels, and what happens if a permission is missing.
     ///
     /// # Cancel safety
     ///
@@ -394,10 +339,8 @@ impl Locker {
     /// * Redis Cluster only supports database 0.
     /// * Before Redis 7, each handover notification is broadcast to every server in the cluster.
     ///   Later versions only send it to the master that owns the key and to its replicas.
-    /// * Without permission to run `SSUBSCRIBE` and `SPUBLISH`, the locker falls back to
-    ///   `SUBSCRIBE` and `PUBLISH`, which also broadcast each notification to every server.
-    /// * Without permission to run `ASKING`, a lock in a slot that is being migrated has to wait
-    ///   until the migration has finished.
+    /// * [Missing permissions](crate::guide::data#if-a-permission-is-missing) can slow down
+    ///   notifications and reshardings.
     /// * With the "standard" hashing policy of Redis Software and Redis Cloud, locks whose name or
     ///   prefix contains braces fail with [`Error::Refused`].
     ///
@@ -508,10 +451,8 @@ impl Locker {
     /// A release admits at most about a thousand readers. The rest acquire the lock after their
     /// next heartbeat, which can take up to another second.
     ///
-    /// Each waiting reader sends its own heartbeats, which take roughly 0.1 ms of server time each.
-    /// Ten thousand waiting readers can saturate a server, and a release that admits a thousand
-    /// readers blocks Redis for tens of milliseconds. To avoid this, share one read guard between
-    /// many tasks using an `Arc`, and replace the guard periodically so that writers do not starve.
+    /// Thousands of waiting readers can saturate a server, so [share one read
+    /// guard](crate::guide::primitives#what-it-costs) between many tasks.
     ///
     /// # Examples
     ///
