@@ -293,7 +293,7 @@ impl Launch {
     ///
     /// Returns a `NotFound` error if there is no redis-server on the `PATH`. If the server does not
     /// come up, returns an error of another kind that includes the server's output.
-    pub fn start(self) -> io::Result<Server> {
+    pub fn start(mut self) -> io::Result<Server> {
         raise_soft_limit();
         let folder = tempfile::tempdir().map_err(|error| {
             io::Error::other(format!("cannot create a temporary directory: {error}"))
@@ -315,6 +315,7 @@ impl Launch {
                 return Ok(Server::new(child, port, relay, folder, self));
             }
             kill_and_wait(&mut child);
+            self = self.unprotect_bus_if_required(&output_in(folder.path()));
         }
         let (arguments, output) = (self.arguments, output_in(folder.path()));
         Err(io::Error::other(format!(
