@@ -13,7 +13,7 @@ use std::time::Duration;
 pub enum Redis {
     /// The server in `REDIS_URL`.
     Given(String),
-    /// A `redis-server` from the PATH, which runs until the example exits.
+    /// A `redis-server` or `valkey-server` from the PATH, which runs until the example exits.
     #[cfg(unix)]
     Private(Box<testkit::Server>),
     /// No server was found, so the example runs on the in-memory backend.
@@ -39,7 +39,8 @@ impl Redis {
     fn start_private() -> Result<Self, String> {
         match testkit::Launch::default().start() {
             Ok(server) => {
-                println!("Redis: a private redis-server on port {}", server.port);
+                let program = testkit::server_program();
+                println!("Redis: a private {program} on port {}", server.port);
                 Ok(Self::Private(Box::new(server)))
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {

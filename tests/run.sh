@@ -1,10 +1,14 @@
 #!/bin/sh
-# Runs the default tests, after installing Redis if it is missing. Arguments are passed to `cargo test`.
+# Runs the default tests, after installing Redis unless Redis or Valkey is present. Arguments are passed to `cargo test`.
 set -eu
 CDPATH='' cd "$(dirname "$0")/.."
 
 has() {
   command -v "$1" >/dev/null
+}
+
+has_program() {
+  has "redis-$1" || has "valkey-$1"
 }
 
 fail() {
@@ -34,15 +38,15 @@ install_redis() {
     as_root apt-get install -y redis-server
   elif has dnf; then
     echo "Redis is missing. Installing it with dnf."
-    # Fedora has replaced Redis with Valkey. Other systems with dnf still have a package named redis.
-    as_root dnf install -y valkey-compat-redis || as_root dnf install -y redis
+    # Fedora and RHEL 10 have replaced Redis with Valkey. Older systems only have a package named redis.
+    as_root dnf install -y valkey || as_root dnf install -y redis
   else
-    fail "Redis is missing, and apt-get, dnf or Homebrew cannot install it. Put redis-server and redis-cli on the PATH"
+    fail "Redis is missing, and apt-get, dnf or Homebrew cannot install it. Put Redis or Valkey on the PATH"
   fi
 }
 
 has cargo || fail "cargo is not on the PATH. Install Rust first"
-if ! has redis-server || ! has redis-cli; then
+if ! has_program server || ! has_program cli; then
   install_redis
 fi
 exec cargo test --features tls --no-fail-fast "$@"

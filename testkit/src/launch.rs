@@ -1,4 +1,4 @@
-//! Starts the first redis-server on the `PATH`, whatever its version.
+//! Starts the first redis-server on the `PATH`, whatever its version, or else valkey-server.
 
 use std::ffi::OsString;
 use std::fs;
@@ -17,6 +17,7 @@ use tempfile::TempDir;
 use crate::kvrocks;
 use crate::network::Network;
 use crate::process::{becomes_ready, kill_and_wait, spawn_in};
+use crate::programs::server_program;
 use crate::tls::Tls;
 
 /// The name of the configuration file in the server's folder.
@@ -154,7 +155,7 @@ impl Launch {
         let mut command = if is_kvrocks {
             kvrocks::command()
         } else {
-            Command::new("redis-server")
+            Command::new(server_program())
         };
         if self.configuration.is_some() {
             command.args(is_kvrocks.then_some("-c")).arg(CONFIGURATION);

@@ -291,8 +291,8 @@ impl Launch {
     ///
     /// # Errors
     ///
-    /// Returns a `NotFound` error if there is no redis-server on the `PATH`. If the server does not
-    /// come up, returns an error of another kind that includes the server's output.
+    /// Returns a `NotFound` error if there is no redis-server or valkey-server on the `PATH`. If
+    /// the server does not come up, returns an error of another kind that includes its output.
     pub fn start(mut self) -> io::Result<Server> {
         raise_soft_limit();
         let folder = tempfile::tempdir().map_err(|error| {

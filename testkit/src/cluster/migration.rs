@@ -4,6 +4,7 @@ use std::fs::File;
 use std::process::{Command, Stdio};
 
 use crate::cluster::Cluster;
+use crate::programs::cli_program;
 use crate::server::Server;
 use crate::wait::eventually;
 
@@ -60,7 +61,7 @@ impl Cluster {
         let node = node.expect("at least one node should be running");
         let output = node.folder().join("redis-cli.out");
         let file = File::create(&output).expect("creating redis-cli's output file should succeed");
-        let mut child = Command::new("redis-cli")
+        let mut child = Command::new(cli_program())
             .args([
                 "--cluster",
                 job,
@@ -76,7 +77,7 @@ impl Cluster {
             )
             .stdout(file)
             .spawn()
-            .expect("redis-cli should be on the PATH (apt-get install -y redis-tools)");
+            .expect("redis-cli or valkey-cli should be on the PATH");
         let mut status = None;
         eventually("redis-cli exits", || {
             status = child

@@ -99,7 +99,8 @@ fn a_job_can_clean_up_when_its_container_is_stopped() {
 fn without_proc_the_job_is_the_process_group_of_the_command() {
     let server = Server::start();
     let worker = format!(
-        "trap 'sleep 0.3; redis-cli -p {} EXISTS job; exit' TERM; echo in; while :; do sleep 0.02; done",
+        "trap 'sleep 0.3; {} -p {} EXISTS job; exit' TERM; echo in; while :; do sleep 0.02; done",
+        testkit::cli_program(),
         server.port
     );
     let Some(mut running) = without_proc(&server, &format!("sh -c \"{worker}\"; true")) else {

@@ -31,7 +31,7 @@ fn p14_the_command_starts_when_the_replica_has_the_lock() {
     let set = Replicated::start(1);
     let (master, replica) = (&set.servers[0], &set.servers[1]);
     let waits = master.calls("wait");
-    let line = format!("redis-cli -p {} EXISTS job", replica.port);
+    let line = format!("{} -p {} EXISTS job", testkit::cli_program(), replica.port);
     let end = run(master, "--replicas 1 job", line);
     assert_eq!((end.code, &*end.stdout, &*end.stderr), (Some(0), "1\n", ""));
     assert!(master.calls("wait") > waits);

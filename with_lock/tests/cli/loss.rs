@@ -82,7 +82,7 @@ fn a_loss_just_before_the_command_exits_is_reported() {
     let end = run(
         &server,
         "job",
-        format!("exec redis-cli -p {port} SET job thief"),
+        format!("exec {} -p {port} SET job thief", testkit::cli_program()),
     );
     assert_eq!(end.code, Some(74), "{end:?}");
     assert_eq!(end.stderr.lines().count(), 1, "{end:?}");
