@@ -20,16 +20,18 @@ pub enum Contender {
     /// rslock whose waiters try again sooner than by default.
     RslockEager,
     AsyncRedisLock,
+    Distkit,
 }
 
 impl Contender {
     /// The contenders in a normal run.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Floor,
         Self::Redlease,
         Self::Rslock,
         Self::RslockEager,
         Self::AsyncRedisLock,
+        Self::Distkit,
     ];
 
     /// The contenders when comparing with another build.
@@ -43,12 +45,21 @@ impl Contender {
             Self::Rslock => "rslock",
             Self::RslockEager => "rslock, 10 ms",
             Self::AsyncRedisLock => "async-redis-lock",
+            Self::Distkit => "distkit",
         }
+    }
+
+    /// Returns `true` if it is another lock library.
+    pub fn is_peer(self) -> bool {
+        !Self::BUILDS.contains(&self)
     }
 
     /// Returns `true` if it sends `SET` directly, rather than calling it from a script.
     pub fn sends_set(self) -> bool {
-        matches!(self, Self::Floor | Self::Rslock | Self::RslockEager)
+        matches!(
+            self,
+            Self::Floor | Self::Rslock | Self::RslockEager | Self::Distkit
+        )
     }
 }
 

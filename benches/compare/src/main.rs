@@ -35,8 +35,8 @@ use scenario::{ONE_WAY_NEARBY, Scale, Scenario};
 use table::{Row, Setting};
 use testkit::Launch;
 
-/// Compares redlease with bare redis-rs, rslock and async-redis-lock, all in one run: the
-/// contenders take turns in short slices, and figures are compared within a round.
+/// Compares redlease with bare redis-rs, rslock, async-redis-lock and distkit, all in one run:
+/// the contenders take turns in short slices, and figures are compared within a round.
 ///
 /// Starts its own redis-servers on free loopback ports. Wants a release build and an idle machine.
 #[derive(Parser)]
@@ -67,7 +67,8 @@ struct Arguments {
     #[arg(long, value_name = "BUILD", conflicts_with = "write")]
     beside: Option<String>,
 
-    /// Writes the table and the page of the guide into the checkout in this folder
+    /// Writes the table and the page of the guide into the checkout in this folder, and prints
+    /// the table for the README
     #[arg(long, value_name = "FOLDER", conflicts_with = "scenarios")]
     write: Option<PathBuf>,
 
@@ -155,6 +156,8 @@ fn write(checkout: &Path, setting: &Setting, rows: &[Row]) -> Result<()> {
         std::fs::write(&file, text)?;
         println!("wrote {}", file.display());
     }
+    let table = summary::readme_table(setting, rows)?;
+    println!("\nCopy this table to \"Performance\" in README.md:\n\n{table}");
     Ok(())
 }
 
@@ -183,12 +186,13 @@ fn setting(scale: Scale, contenders: &'static [Contender]) -> Result<Setting> {
         contenders,
         round_trip_millis: link.round_trip_millis()?,
         versions: format!(
-            "{}, {}; redlease {}, rslock {}, async-redis-lock {}",
+            "{}, {}; redlease {}, rslock {}, async-redis-lock {}, distkit {}",
             processor(),
             server.version()?,
             version("redlease")?,
             version("rslock")?,
             version("async-redis-lock")?,
+            version("distkit")?,
         ),
         run,
         command: format!(

@@ -1,10 +1,14 @@
 //! Adapters for the other libraries. They follow each library's documentation, with the best
 //! settings that we found for this load.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use async_redis_lock::{Locker, Options};
+use distkit::DistkitRedisKey;
+use distkit::lock::{LockGuardState, LockOptions, Mutex, MutexGuard};
+use redis::aio::ConnectionManager;
 use rslock::{LockGuard, LockManager};
 
 use crate::contender::{Client, Lock, Renewing, Store};
@@ -143,5 +147,57 @@ impl Lock for AsyncRedisLockLock {
 impl Renewing for AsyncRedisLock {
     fn is_lost(guard: &async_redis_lock::Lock) -> bool {
         guard.is_lost()
+    }
+}
+
+/// distkit, with one `ConnectionManager` per process. It uses `lock`, which waits indefinitely, and
+/// `release().await`. It always renews every third of the TTL.
+///
+/// Waiters retry at a fixed interval, which defaults to 50 ms. It gets the same shorter interval as
+/// async-redis-lock, for faster hand-offs.
+#[derive(Clone)]
+pub struct Distkit(ConnectionManager);
+
+pub const DISTKIT_RETRY: Duration = ASYNC_REDIS_LOCK_RETRY;
+
+impl Client for Distkit {
+    type Lock = Arc<Mutex>;
+
+    async fn connect(store: &Store) -> Result<Self> {
+        let [url] = &store.urls[..] else {
+            bail!("distkit has one server");
+        };
+        let client = redis::Client::open(url.as_str())?;
+        Ok(Self(client.get_connection_manager().await?))
+    }
+
+    fn lock(&self, key: &str, ttl: Duration) -> Arc<Mutex> {
+        // distkit does not allow colons in a key.
+        let key = DistkitRedisKey::new_or_panic(key.replace(':', "/"));
+        let options = LockOptions::builder(key, self.0.clone());
+        Mutex::new(options.ttl(ttl).retry_interval(DISTKIT_RETRY).build())
+    }
+}
+
+impl Lock for Arc<Mutex> {
+    type Guard = MutexGuard;
+
+    async fn acquire(&mut self) -> Result<MutexGuard> {
+        Ok(self.lock().await?)
+    }
+
+    async fn release(&mut self, guard: MutexGuard) -> Result<()> {
+        guard.release().await?;
+        Ok(())
+    }
+
+    async fn end_scope(&mut self, _guard: MutexGuard) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl Renewing for Distkit {
+    fn is_lost(guard: &MutexGuard) -> bool {
+        guard.get_state() == LockGuardState::Lost
     }
 }

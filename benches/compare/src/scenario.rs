@@ -72,8 +72,17 @@ pub struct Scale {
 pub struct Figure {
     pub name: &'static str,
     pub of: fn(&Sample) -> f64,
-    /// The contender that redlease is compared with.
-    pub against: Option<Contender>,
+    pub against: Option<Against>,
+}
+
+/// The contender that redlease is compared with.
+#[derive(Clone, Copy)]
+pub enum Against {
+    Fixed(Contender),
+    /// The other lock library with the highest figure.
+    HighestPeer,
+    /// The other lock library with the lowest figure.
+    LowestPeer,
 }
 
 /// One or more rows of the table.
@@ -83,7 +92,8 @@ pub struct Entry {
     pub figures: Vec<Figure>,
 }
 
-use Contender::{AsyncRedisLock, Floor, OtherBuild, Redlease, Rslock, RslockEager};
+use Against::{Fixed, HighestPeer, LowestPeer};
+use Contender::{AsyncRedisLock, Distkit, Floor, OtherBuild, Redlease, Rslock, RslockEager};
 
 pub const CYCLES_PER_SECOND: &str = "cycles/s";
 pub const HAND_OFF_MILLIS: &str = "mean hand-off, ms";
@@ -94,37 +104,41 @@ pub const SERVER_MICROS: &str = "server µs a cycle";
 const CYCLES: Figure = Figure {
     name: CYCLES_PER_SECOND,
     of: Sample::cycles_per_second,
-    against: Some(Rslock),
+    against: Some(HighestPeer),
 };
-const SERVER: Figure = figure(SERVER_MICROS, Sample::server_micros_per_cycle, Some(Floor));
+const SERVER: Figure = figure(
+    SERVER_MICROS,
+    Sample::server_micros_per_cycle,
+    Some(Fixed(Floor)),
+);
 const CLIENT: Figure = figure(
     "client µs a cycle",
     Sample::client_micros_per_cycle,
-    Some(Floor),
+    Some(Fixed(Floor)),
 );
 const CLIENT_AGAINST_PEER: Figure = Figure {
-    against: Some(Rslock),
+    against: Some(Fixed(Rslock)),
     ..CLIENT
 };
-const FAIRNESS: Figure = figure(JAINS_INDEX, Sample::fairness, None);
+const FAIRNESS: Figure = figure(JAINS_INDEX, Sample::fairness, Some(HighestPeer));
 const MEDIAN_CALL: Figure = figure("median call, ms", Sample::median_call_millis, None);
 const SLOWEST_CALL: Figure = figure("slowest call, ms", Sample::slowest_call_millis, None);
 const REQUESTS: Figure = figure(
     REQUESTS_PER_ACQUISITION,
     Sample::requests_per_acquisition,
-    Some(Rslock),
+    Some(Fixed(Rslock)),
 );
 
-const fn figure(name: &'static str, of: fn(&Sample) -> f64, against: Option<Contender>) -> Figure {
+const fn figure(name: &'static str, of: fn(&Sample) -> f64, against: Option<Against>) -> Figure {
     Figure { name, of, against }
 }
 
 /// The contenders for uncontended loads on a single server, a cluster and a quorum.
-const SINGLE: [Contender; 4] = [Floor, Redlease, Rslock, AsyncRedisLock];
+const SINGLE: [Contender; 5] = [Floor, Redlease, Rslock, AsyncRedisLock, Distkit];
 const CLUSTER: [Contender; 2] = [Floor, Redlease];
 const QUORUM: [Contender; 2] = [Redlease, Rslock];
 /// The contenders for contended loads.
-const WAITING: [Contender; 4] = [Redlease, Rslock, RslockEager, AsyncRedisLock];
+pub const WAITING: [Contender; 5] = [Redlease, Rslock, RslockEager, AsyncRedisLock, Distkit];
 const WAITING_QUORUM: [Contender; 3] = [Redlease, Rslock, RslockEager];
 
 const NO_TIME: Duration = Duration::ZERO;
@@ -210,7 +224,7 @@ impl Scenario {
                 let mut load = timed(cycles(4, Some("hand-off")));
                 (load.section, load.pause) = (SECTION, PAUSE);
                 let case = scale.longer(2).one_server(4, load, &WAITING);
-                let gap = figure(HAND_OFF_MILLIS, Sample::hand_off_millis, Some(Rslock));
+                let gap = figure(HAND_OFF_MILLIS, Sample::hand_off_millis, Some(LowestPeer));
                 vec![entry("4 processes × 4", case, [gap, FAIRNESS])]
             }
             Self::Requests => [2, 8, 24]
@@ -243,7 +257,11 @@ impl Scenario {
                     .quorum(5, 10, load, &WAITING_QUORUM);
                 case.delay = Some(ONE_WAY);
                 let longest = figure("longest wait ÷ median", Sample::longest_to_median, None);
-                let wait = figure("median wait, ms", Sample::median_wait_millis, Some(Rslock));
+                let wait = figure(
+                    "median wait, ms",
+                    Sample::median_wait_millis,
+                    Some(LowestPeer),
+                );
                 vec![entry(
                     "10 processes",
                     case,
@@ -266,7 +284,7 @@ impl Entry {
             .collect();
         self.case.other_build = Some(program.to_owned());
         for figure in &mut self.figures {
-            figure.against = Some(OtherBuild);
+            figure.against = Some(Fixed(OtherBuild));
         }
         self
     }
@@ -334,10 +352,10 @@ impl Scale {
     fn scoped(self, delay: Option<Duration>) -> Vec<Entry> {
         let entries = scoped_loads(&[1, 16, 256]).map(|(label, load)| {
             let contenders = match load.names {
-                Names::New => &[Redlease, Rslock, AsyncRedisLock][..],
+                Names::New => &[Redlease, Rslock, AsyncRedisLock, Distkit][..],
                 // async-redis-lock would find its own key still set, so we would only be measuring
                 // its retry interval.
-                Names::OnePerTask => &[Redlease, Rslock][..],
+                Names::OnePerTask => &[Redlease, Rslock, Distkit][..],
             };
             let mut case = self.case(1, contenders);
             (case.load, case.delay) = (Load::Scoped(load), delay);
@@ -348,7 +366,11 @@ impl Scale {
 
     /// The loads that let guards of the blocking API go out of scope.
     fn blocking(self, delay: Option<Duration>) -> Vec<Entry> {
-        let rate = figure(CYCLES_PER_SECOND, Sample::cycles_per_second, Some(Floor));
+        let rate = figure(
+            CYCLES_PER_SECOND,
+            Sample::cycles_per_second,
+            Some(Fixed(Floor)),
+        );
         let entries = scoped_loads(&[1, 16]).map(|(label, load)| {
             let mut case = self.case(1, &[Floor, Redlease]);
             (case.load, case.delay) = (Load::Blocking(load), delay);
@@ -398,11 +420,17 @@ impl Scale {
             true => (200, Duration::from_millis(300), Duration::from_millis(300)),
             false => (10_000, Duration::from_secs(3), Duration::from_secs(6)),
         };
-        let mut case = self.fewer().case(1, &[Floor, Redlease, AsyncRedisLock]);
+        let mut case = self
+            .fewer()
+            .case(1, &[Floor, Redlease, AsyncRedisLock, Distkit]);
         case.load = Load::Hold(Hold { guards, ttl, watch });
         case.slice = watch;
         let figures = [
-            figure("client CPU, % of a core", Sample::client_load, Some(Floor)),
+            figure(
+                "client CPU, % of a core",
+                Sample::client_load,
+                Some(Fixed(Floor)),
+            ),
             figure("resident KiB a guard", Sample::resident_kib, None),
             figure("lost", Sample::lost, None),
         ];
@@ -415,9 +443,13 @@ impl Scale {
         let mut case = self.one_server(1, cycles(tasks, None), &[Floor, Redlease]);
         case.has_replica = true;
         case.wait_for_replicas = awaited;
-        let rate = figure(CYCLES_PER_SECOND, Sample::cycles_per_second, Some(Floor));
+        let rate = figure(
+            CYCLES_PER_SECOND,
+            Sample::cycles_per_second,
+            Some(Fixed(Floor)),
+        );
         let requests = Figure {
-            against: Some(Floor),
+            against: Some(Fixed(Floor)),
             ..REQUESTS
         };
         let label = format!("{}, `wait_for_replicas({awaited})`", count(tasks, "task"));
@@ -429,7 +461,7 @@ impl Scale {
         let mut case = self.quorum(3, 1, cycles(tasks, None), &CLUSTER);
         case.is_cluster = true;
         let rate = Figure {
-            against: Some(Floor),
+            against: Some(Fixed(Floor)),
             ..CYCLES
         };
         Entry {

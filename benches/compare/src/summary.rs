@@ -1,4 +1,5 @@
-//! Generates the guide's benchmark page, which shows the few figures that matter to users.
+//! Generates the guide's benchmark page, which shows the few figures that matter to users, and the
+//! README's table.
 
 use std::fmt::Write;
 
@@ -12,6 +13,7 @@ use crate::scenario::Scenario::{
 };
 use crate::scenario::{
     CYCLES_PER_SECOND, HAND_OFF_MILLIS, JAINS_INDEX, REQUESTS_PER_ACQUISITION, SERVER_MICROS,
+    WAITING,
 };
 use crate::table::{Row, Setting};
 
@@ -103,7 +105,9 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
     Ok(format!(
         "# Benchmarks\n\n\
          The first two tables show how many times per second a lock can be acquired and released, with no \
-         work in between. Each ratio is redlease's rate divided by the other library's.\n\n\
+         work in between. Each row compares redlease with the fastest of rslock, async-redis-lock and distkit, \
+         or with bare redis-rs for the blocking API, replicas and Cluster. The ratio is redlease's rate divided by \
+         the other's.\n\n\
          ## Over a link\n\n\
          The round trip takes {} ms, which is typical within a data centre. The last two rows wait for \
          each release. The others just drop the guard.\n\n{}\n\
@@ -132,21 +136,62 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
     ))
 }
 
+/// Returns the README's table, which shows the best of the other libraries in each row.
+pub fn readme_table(setting: &Setting, rows: &[Row]) -> Result<String> {
+    let round_trip = text(setting.round_trip_millis);
+    let over_a_link =
+        format!("Uncontended, over a {round_trip} ms link, 1 task (locks per second)");
+    let lines = [
+        (
+            &*over_a_link,
+            (ScopedLink, "new names × 1", CYCLES_PER_SECOND),
+        ),
+        (
+            "The same with 256 tasks",
+            (ScopedLink, "new names × 256", CYCLES_PER_SECOND),
+        ),
+        (
+            "Contended by 4 processes: handover time (ms)",
+            (HandOff, "4 processes × 4", HAND_OFF_MILLIS),
+        ),
+        (
+            "Contended by 4 processes: fairness (1 is perfect)",
+            (HandOff, "4 processes × 4", JAINS_INDEX),
+        ),
+        (
+            "Uncontended, on loopback, 16 tasks (locks per second)",
+            (Scoped, "new names × 16", CYCLES_PER_SECOND),
+        ),
+    ];
+    let mut table =
+        "| load | redlease | best other crate | which crate |\n|---|---:|---:|---|\n".to_owned();
+    for (name, wanted) in lines {
+        let cells = find(rows, wanted)
+            .and_then(readme_cells)
+            .with_context(|| format!("no figures for the row '{name}'"))?;
+        writeln!(table, "| {name} | {cells} |")?;
+    }
+    Ok(table)
+}
+
 const CONTENTION: &str = "\
 Several processes want the same key over loopback, and each holder keeps it for 5 ms. In the first two rows, \
 a task then rests for 10 ms. The handover time is the mean gap between one holder and the next. Fairness is \
 Jain's index of how often each task got the lock, where 1 means equally often. The other libraries poll. \
-rslock is shown with its default retry delay, and with a shorter one.";
+rslock is shown with its default retry delay, and with a shorter one. async-redis-lock and distkit retry \
+every 10 ms.";
 
 const NOTES: &str = "\
 - Every time redlease acquires a lock, it issues a fencing token, respects the queue of waiters, and starts \
-monitoring the lease. rslock and bare redis-rs (`SET NX`, plus a script to release) do none of this, and they \
-never wait for a replica.\n\
-- redlease and async-redis-lock release a dropped guard in the background, so the caller only waits for one \
-round trip. With rslock, bare redis-rs or `unlock().await`, the caller waits for two.\n\
+monitoring the lease. rslock and bare redis-rs (`SET NX`, plus a script to release) do none of this, and \
+async-redis-lock and distkit only start renewing the lease. None of them waits for a replica.\n\
+- redlease, async-redis-lock and distkit release a dropped guard in the background, so the caller only waits \
+for one round trip. With rslock, bare redis-rs or `unlock().await`, the caller waits for two.\n\
+- distkit's `lock` waits for a timer tick of about 1 ms before its first request, so it only keeps up when \
+there are many tasks. Its `try_lock` does not have that delay, and is not measured.\n\
 - When several tasks in one process want the same key, redlease hands the lock from one to the next without \
 contacting Redis.\n\
-- On a quorum, redlease serves waiters in FIFO order. rslock lets the process that has just released a lock \
+- On a quorum, waiting processes take turns with redlease. rslock lets the process that has just released a lock \
 acquire it again, which is faster, but can starve the others.";
 
 fn cost_of_fencing(rows: &[Row]) -> Option<String> {
@@ -161,8 +206,7 @@ fn cost_of_fencing(rows: &[Row]) -> Option<String> {
 
 fn table(lines: &[Line], rows: &[Row]) -> Result<String> {
     let mut table =
-        "| load | redlease | compared with | ratio (range) | redlease is | async-redis-lock (ratio) |\n\
-                     |---|---:|---|---|---|---:|\n"
+        "| load | redlease | compared with | ratio (range) | redlease is |\n|---|---:|---|---|---|\n"
             .to_owned();
     for &(name, scenario, label) in lines {
         let cells = find(rows, (scenario, label, CYCLES_PER_SECOND))
@@ -174,9 +218,7 @@ fn table(lines: &[Line], rows: &[Row]) -> Result<String> {
 }
 
 fn contention_table(rows: &[Row]) -> Result<String> {
-    use Contender::{AsyncRedisLock, Redlease, Rslock, RslockEager};
-
-    let columns = [Redlease, Rslock, RslockEager, AsyncRedisLock];
+    let columns = WAITING;
     let names = columns.map(Contender::name).join(" | ");
     let mut table = format!(
         "| load | {names} |\n|---|{}\n",
@@ -203,7 +245,7 @@ fn cells(row: &Row) -> Option<String> {
     let (other, ratio) = row.ratio?;
     let ours = row.median(Contender::Redlease)?;
     Some(format!(
-        "{} | {}: {} | {} × ({} … {}) | {} | {}",
+        "{} | {}: {} | {} × ({} … {}) | {}",
         text(ours),
         other.name(),
         text(row.median(other)?),
@@ -211,9 +253,17 @@ fn cells(row: &Row) -> Option<String> {
         text(ratio.min),
         text(ratio.max),
         verdict(ratio),
-        row.median(Contender::AsyncRedisLock)
-            .map(|theirs| format!("{} ({} ×)", text(theirs), text(ours / theirs)))
-            .unwrap_or_default(),
+    ))
+}
+
+fn readme_cells(row: &Row) -> Option<String> {
+    let (best, _) = row.ratio?;
+    let (ours, theirs) = (row.median(Contender::Redlease)?, row.median(best)?);
+    Some(format!(
+        "{} | {} | {}",
+        text(ours),
+        text(theirs),
+        best.name()
     ))
 }
 

@@ -6,7 +6,7 @@ use crate::contender::Contender;
 use crate::figure::{Spread, text};
 use crate::measure::Samples;
 use crate::peers;
-use crate::scenario::{Entry, Figure, Scenario};
+use crate::scenario::{Against, Entry, Figure, Scenario};
 
 /// A description of the conditions under which the figures were measured.
 pub struct Setting {
@@ -37,11 +37,12 @@ impl Row {
             let samples = samples.get(&contender)?;
             Some(samples.iter().map(figure.of).collect::<Vec<_>>())
         };
-        let medians = samples
+        let medians: Vec<_> = samples
             .keys()
             .filter_map(|&contender| Some((contender, Spread::of(rounds(contender)?).median)))
             .collect();
-        let ratio = figure.against.and_then(|other| {
+        let ratio = figure.against.and_then(|against| {
+            let other = choose(against, &medians)?;
             let (ours, theirs) = (rounds(Contender::Redlease)?, rounds(other)?);
             let ratios = ours.iter().zip(&theirs).map(|(a, b)| a / b).collect();
             let median = Spread::of(ours).median / Spread::of(theirs).median;
@@ -88,6 +89,19 @@ impl Row {
     }
 }
 
+/// Returns the contender to compare with, given each contender's median.
+fn choose(against: Against, medians: &[(Contender, f64)]) -> Option<Contender> {
+    let peers = medians
+        .iter()
+        .filter(|(contender, median)| contender.is_peer() && median.is_finite());
+    let best = match against {
+        Against::Fixed(contender) => return Some(contender),
+        Against::HighestPeer => peers.max_by(|a, b| a.1.total_cmp(&b.1)),
+        Against::LowestPeer => peers.min_by(|a, b| a.1.total_cmp(&b.1)),
+    };
+    best.map(|&(contender, _)| contender)
+}
+
 /// Returns the table's header.
 pub fn head(setting: &Setting) -> String {
     let mut names = String::new();
@@ -124,7 +138,8 @@ fn notes(setting: &Setting) -> String {
          - A cycle acquires a lock and waits for its release, using a handle that is created once. The \
          libraries take turns in short time slices on the same servers, in new processes each time. Each \
          figure is the median of all rounds; the slowest loads only run three rounds. The ratio compares \
-         the medians, and is followed by the lowest and highest ratio in any round.\n\
+         the medians, and is followed by the lowest and highest ratio in any round. For rates, hand-offs, \
+         waits and fairness, it compares redlease with the best of the other libraries in that row.\n\
          - In the loads with dropped guards, a cycle creates a handle, acquires the lock and drops the \
          guard. rslock still waits for its release, because dropping its guard does not release the lock. \
          So does blocking redis-rs, which uses one connection per thread.\n\
@@ -137,6 +152,10 @@ fn notes(setting: &Setting) -> String {
          handovers. rslock has no fencing, and only renews a lock inside `using`.\n\
          - **async-redis-lock** waits indefinitely, retrying every {} ms, and renews three times per TTL. \
          It supports neither fencing nor a quorum.\n\
+         - **distkit** uses `lock`, retrying every {} ms instead of the default 50 ms, and renews three times \
+         per TTL. `lock` waits for a tick of tokio's timer before its first request, which limits a task to \
+         about 1,000 cycles per second. Its `try_lock` does not have that delay. It supports neither fencing \
+         nor a quorum.\n\
          - The TTL is 10 s, unless the table says otherwise.\n\
          - Requests are counted with `INFO commandstats` and summed over all servers. They include \
          scripts, connection and channel commands, and `SET` if the client sends it directly, but not the \
@@ -151,6 +170,28 @@ fn notes(setting: &Setting) -> String {
          table says so.",
         peers::RSLOCK_EAGER_RETRY.as_millis(),
         peers::ASYNC_REDIS_LOCK_RETRY.as_millis(),
+        peers::DISTKIT_RETRY.as_millis(),
         text(setting.round_trip_millis),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Contender::{AsyncRedisLock, Distkit, Floor, Redlease, Rslock, RslockEager};
+
+    #[test]
+    fn the_best_peer_is_another_lock_library_that_has_a_figure() {
+        let medians = [
+            (Floor, 9.0),
+            (Redlease, 1.0),
+            (Rslock, 3.0),
+            (RslockEager, f64::NAN),
+            (AsyncRedisLock, 2.0),
+            (Distkit, 4.0),
+        ];
+        assert_eq!(choose(Against::HighestPeer, &medians), Some(Distkit));
+        assert_eq!(choose(Against::LowestPeer, &medians), Some(AsyncRedisLock));
+        assert_eq!(choose(Against::HighestPeer, &medians[..2]), None);
+    }
 }

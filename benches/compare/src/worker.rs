@@ -17,7 +17,7 @@ use crate::contender::{Client, Contender, Lock, Store, TTL};
 use crate::floor::Floor;
 use crate::hold::{self, Hold};
 use crate::load::{self, Cycles, Report};
-use crate::peers::{AsyncRedisLock, Rslock, RslockEager};
+use crate::peers::{AsyncRedisLock, Distkit, Rslock, RslockEager};
 use crate::polling::{self, Polling};
 use crate::scoped::{self, Scoped};
 use crate::semaphore::{self, Semaphore};
@@ -152,6 +152,9 @@ fn run_async(task: &Task) -> Result<Report> {
             (Contender::AsyncRedisLock, Load::Hold(hold)) => {
                 hold::run(connect::<AsyncRedisLock>(task).await?, hold).await
             }
+            (Contender::Distkit, Load::Hold(hold)) => {
+                hold::run(connect::<Distkit>(task).await?, hold).await
+            }
             (Contender::Redlease, Load::Polling(load)) => {
                 run_slice(task, async |locker, slice| {
                     polling::run(locker, *load, slice).await
@@ -173,6 +176,7 @@ fn run_async(task: &Task) -> Result<Report> {
             (Contender::Rslock, _) => cycles::<Rslock>(task).await,
             (Contender::RslockEager, _) => cycles::<RslockEager>(task).await,
             (Contender::AsyncRedisLock, _) => cycles::<AsyncRedisLock>(task).await,
+            (Contender::Distkit, _) => cycles::<Distkit>(task).await,
         }
     })
 }
