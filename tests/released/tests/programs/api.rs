@@ -258,6 +258,7 @@ fn Campaign_is() where redlease::Campaign: Debug + From<redlease::Campaign> + Fr
 fn Term_fencing_token(this: &redlease::Term) -> u64 { redlease::Term::fencing_token(this) }
 fn Term_ended(this: &redlease::Term) -> redlease::CancellationToken { redlease::Term::ended(this) }
 fn Term_has_ended(this: &redlease::Term) -> bool { redlease::Term::has_ended(this) }
+async fn Term_run_until_ended<F>(this: &redlease::Term, future: F) -> Option<<F as Future>::Output> where F: Future, F: Send { sent(redlease::Term::run_until_ended(this, future)).await }
 async fn Term_renew(this: &redlease::Term) -> Result<(), redlease::Error> { sent(redlease::Term::renew(this)).await }
 async fn Term_commit<T>(this: &redlease::Term, pipeline: &redlease::redis::Pipeline) -> Result<T, redlease::Error> where T: redlease::redis::FromRedisValue, T: Send { sent(redlease::Term::commit(this, pipeline)).await }
 fn Term_is() where redlease::Term: Clone + Debug + From<redlease::Term> + From<redlease::blocking::Term> + RefUnwindSafe + Send + Sync + Unpin + UnwindSafe {}
