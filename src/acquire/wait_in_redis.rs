@@ -92,7 +92,7 @@
 //!   free, it takes the lock without a grant message, and the key can stay locked for the lock's
 //!   full TTL.
 //!
-//! The model in `models/src/queue_model/` checks these invariants exhaustively.
+//! The model in `tests/models/src/queue_model/` checks these invariants exhaustively.
 
 use std::future::poll_fn;
 use std::slice;

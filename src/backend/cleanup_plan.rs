@@ -2,7 +2,7 @@
 //! decides when to release it again.
 //!
 //! This is a pure state machine with no locking, I/O or clock, so that the model checker in
-//! `models/src/cleanup_model.rs` can run this exact file.
+//! `tests/models/src/cleanup_model.rs` can run this exact file.
 //!
 //! ```text
 //!  +--------+  sent   +-----------+  reply, within the minimum hold  +------------+

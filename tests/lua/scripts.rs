@@ -1,5 +1,5 @@
 //! Runs the mutex scripts on a real server, and compares fencing tokens, TTLs and foreign holders
-//! against a model. The queue has its own model in `models/`.
+//! against a model. The queue has its own model in `tests/models/`.
 
 use std::cell::{Cell, RefCell};
 

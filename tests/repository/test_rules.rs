@@ -3,6 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// The packages in `tests/` whose own tests check a model or a tool, rather than the crate.
+const TOOLS: &[&str] = &["tests/models"];
+
 #[test]
 fn every_ignored_test_is_a_child_process_or_run_by_ci() {
     for (path, source) in sources("tests").into_iter().chain(sources("src")) {
@@ -71,11 +74,14 @@ fn is_about_a_missing_key(condition: &str) -> bool {
         || (condition.contains(".get(") && condition.contains(".is_none()"))
 }
 
-/// Returns the path and text of each Rust file below `folder`.
+/// Returns the path and text of each Rust file below `folder`, except in [`TOOLS`].
 fn sources(folder: impl AsRef<Path>) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
     for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)).unwrap() {
         let path = entry.unwrap().path();
+        if TOOLS.iter().any(|tool| path.ends_with(tool)) {
+            continue;
+        }
         if path.is_dir() {
             found.extend(sources(&path));
         } else if path.extension().is_some_and(|extension| extension == "rs") {

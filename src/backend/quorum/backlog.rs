@@ -6,7 +6,7 @@
 //!
 //! The watchdog's release queue cannot retry these releases, because it considers a release
 //! complete once a majority has replied. Without the backlog, the model in
-//! `models/src/quorum_release_model.rs` finds a case in which a key is left behind.
+//! `tests/models/src/quorum_release_model.rs` finds a case in which a key is left behind.
 
 use std::collections::VecDeque;
 use std::mem;

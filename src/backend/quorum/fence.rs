@@ -18,7 +18,7 @@
 //! server only accepts a token if it is greater than the counter, or if the same acquisition wrote
 //! the counter and the token is not less than it. (The same acquisition can have written a larger
 //! token if one of its grants ran late, after another acquisition got the smaller token.) The model
-//! in `models/` finds a counterexample if any of these rules is removed.
+//! in `tests/models/` finds a counterexample if any of these rules is removed.
 
 use std::sync::Arc;
 use std::time::Duration;

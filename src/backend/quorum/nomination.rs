@@ -51,7 +51,7 @@
 //!   which removes it and passes on any lock that it was granted. A grant to a contender that has
 //!   already left is passed on too.
 //!
-//! The model in `models/src/quorum_queue_model.rs` searches for a state from which no contender can
+//! The model in `tests/models/src/quorum_queue_model.rs` searches for a state from which no contender can
 //! get the lock.
 
 use std::future::poll_fn;

@@ -23,7 +23,7 @@
 //! they hold the lock. A lease that is handed over within a process keeps its value and its rank.
 //!
 //! Only a majority grants a lock (T1), so exclusion does not depend on ranks or on the clocks
-//! behind them. `models/src/split_vote_model.rs` checks that exactly one contender wins.
+//! behind them. `tests/models/src/split_vote_model.rs` checks that exactly one contender wins.
 //!
 //! # Limitations
 //!

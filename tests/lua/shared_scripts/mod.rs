@@ -1,5 +1,5 @@
 //! The scripts for shared locks on a real server. These tests cover what the queue model in
-//! `models/` does not: adopted leases, leftovers from other holders, and more entries than a single
+//! `tests/models/` does not: adopted leases, leftovers from other holders, and more entries than a single
 //! call reads.
 
 mod refusals;

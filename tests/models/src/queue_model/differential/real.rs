@@ -1,6 +1,6 @@
 //! Runs the steps on a real server.
 
-#[path = "../../../../src/backend/redis/script/text.rs"]
+#[path = "../../../../../src/backend/redis/script/text.rs"]
 mod lua;
 
 use std::collections::BTreeSet;

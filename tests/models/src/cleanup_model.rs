@@ -13,7 +13,7 @@
 //! The model assumes that an acquire whose connection broke either runs before the last of the
 //! `REPEAT_DELAYS` has elapsed, or never runs.
 
-#[path = "../../src/backend/cleanup_plan.rs"]
+#[path = "../../../src/backend/cleanup_plan.rs"]
 mod plan;
 
 use std::time::Duration;
