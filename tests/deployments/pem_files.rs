@@ -20,7 +20,7 @@ type Saving = fn(&str) -> Vec<u8>;
 
 fn fixture(name: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    root.join("testkit/certificates/files").join(name)
+    root.join("tests/testkit/certificates/files").join(name)
 }
 
 fn read(name: &str) -> Vec<u8> {

@@ -44,7 +44,7 @@ impl Copy {
     /// Copies the workspace at `commit`, but with the current version of this program.
     fn of_commit(commit: &str) -> Result<Self> {
         let copy = Self::empty(commit)?;
-        export_commit(commit, &copy.folder, &["testkit", "torture"])?;
+        export_commit(commit, &copy.folder, &["tests/testkit", "torture"])?;
         // The files have the commit's timestamp, so cargo might otherwise reuse another copy's
         // build.
         File::open(copy.folder.join("src/lib.rs"))?.set_modified(SystemTime::now())?;

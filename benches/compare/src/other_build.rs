@@ -31,7 +31,7 @@ fn build_commit(commit: &str) -> Result<PathBuf> {
     let builds = here.parent().context("no folder")?.join("other-builds");
     let source = builds.join(format!("source-{commit}"));
     let target = builds.join(format!("target-{commit}"));
-    export_commit(commit, &source, &["testkit", "benches/compare"])?;
+    export_commit(commit, &source, &["tests/testkit", "benches/compare"])?;
     let mut cargo = Command::new("cargo");
     cargo.args(["build", "-p", "compare", "--manifest-path"]);
     cargo.arg(source.join("Cargo.toml"));

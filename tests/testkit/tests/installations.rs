@@ -33,7 +33,7 @@ fn the_test_script_only_needs_valkeys_programs() {
     let folder = only_valkey();
     symlink(find("dirname"), folder.path().join("dirname")).unwrap();
     let path = format!("{STAND_INS}/cargo:{}", folder.path().display());
-    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/run.sh"));
+    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../run.sh"));
     let output = assert_succeeds(script.env("PATH", path));
     assert!(output.starts_with("cargo test "), "{output}");
 }
