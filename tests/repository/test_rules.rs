@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The packages in `tests/` whose own tests check a model or a tool, rather than the crate.
-const TOOLS: &[&str] = &["tests/models", "tests/testkit"];
+const TOOLS: &[&str] = &["tests/models", "tests/testkit", "tests/torture"];
 
 #[test]
 fn every_ignored_test_is_a_child_process_or_run_by_ci() {

@@ -95,7 +95,7 @@ pub fn check() -> Result<()> {
     }
     let stale = stale.join(", ");
     Err(format!(
-        "these patches are out of date: {stale}; torture/README.md explains how to update them"
+        "these patches are out of date: {stale}; tests/torture/README.md explains how to update them"
     )
     .into())
 }
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn each_mutation_applies() {
-        let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         for mutation in named(&[]).unwrap() {
             let mut git = Command::new("git");
             git.args(["apply", "--check"]).arg(&mutation.patch);

@@ -106,11 +106,11 @@ struct Arguments {
     list: bool,
     /// Add known bugs to redlease, one at a time, and fail unless this test catches each of them
     ///
-    /// Each bug is a patch in torture/mutations, which is applied to a copy of the workspace. If no
+    /// Each bug is a patch in tests/torture/mutations, which is applied to a copy of the workspace. If no
     /// NAME is given, all of the patches are tested.
     #[arg(long, num_args = 0.., value_name = "NAME")]
     mutations: Option<Vec<String>>,
-    /// Check that every patch in torture/mutations still applies and compiles
+    /// Check that every patch in tests/torture/mutations still applies and compiles
     #[arg(long)]
     check_mutations: bool,
     #[command(subcommand)]

@@ -44,7 +44,7 @@ impl Copy {
     /// Copies the workspace at `commit`, but with the current version of this program.
     fn of_commit(commit: &str) -> Result<Self> {
         let copy = Self::empty(commit)?;
-        export_commit(commit, &copy.folder, &["tests/testkit", "torture"])?;
+        export_commit(commit, &copy.folder, &["tests/testkit", "tests/torture"])?;
         // The files have the commit's timestamp, so cargo might otherwise reuse another copy's
         // build.
         File::open(copy.folder.join("src/lib.rs"))?.set_modified(SystemTime::now())?;
@@ -98,7 +98,7 @@ impl Copy {
 
 fn workspace() -> io::Result<PathBuf> {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("..")
+        .join("../..")
         .canonicalize()
 }
 

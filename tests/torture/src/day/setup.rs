@@ -85,7 +85,7 @@ impl Setup {
 mod tests {
     use super::*;
 
-    const GUIDE: &str = include_str!("../../../docs/deployments.md");
+    const GUIDE: &str = include_str!("../../../../docs/deployments.md");
 
     /// Returns the cells of each row in the guide's table of setups.
     fn rows() -> Vec<Vec<&'static str>> {
