@@ -122,10 +122,11 @@ impl Processes {
         self.excluded = excluded;
     }
 
-    /// Makes scans skip the processes that are outside the job now. Does nothing if they already do.
+    /// Makes scans skip the processes that are outside the job now. Does nothing if they already
+    /// do.
     ///
-    /// On a host with many processes, a full scan takes longer than the key outlives the lease. PIDs
-    /// are reused, so call [`Self::forget_strangers`] soon.
+    /// On a host with many processes, a full scan takes longer than the key outlives the lease.
+    /// PIDs are reused, so call [`Self::forget_strangers`] soon.
     pub(crate) fn note_strangers(&mut self) {
         if self.strangers.is_empty() {
             let mut strangers: HashSet<Pid> = tree::all_pids().into_iter().flatten().collect();
@@ -217,7 +218,8 @@ impl Processes {
     }
 
     /// Suspends the job with `SIGSTOP`. Returns `false` if a process keeps running because it
-    /// belongs to another user. `time_to_spare` limits the [wait for parents](Self::wait_for_parent).
+    /// belongs to another user. `time_to_spare` limits the [wait for
+    /// parents](Self::wait_for_parent).
     pub(crate) fn freeze(&self, time_to_spare: Duration) -> bool {
         let (_, is_frozen) = self.stop_each(time_to_spare);
         is_frozen

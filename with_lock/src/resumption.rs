@@ -1,9 +1,9 @@
 //! Resumes a suspended job, including the wrappers that stop themselves again.
 //!
-//! Programs such as su(1), sudo(8) and script(1) stop themselves when their child stops, and rely on
-//! their own parent to resume them. If we suspend such a wrapper before it has reacted to its child,
-//! it only reacts after our `SIGCONT`, and the job would hang. Resuming the child first does not
-//! prevent that, because script(1) acts on a `SIGCHLD` that is already pending.
+//! Programs such as su(1), sudo(8) and script(1) stop themselves when their child stops, and rely
+//! on their own parent to resume them. If we suspend such a wrapper before it has reacted to its
+//! child, it only reacts after our `SIGCONT`, and the job would hang. Resuming the child first does
+//! not prevent that, because script(1) acts on a `SIGCHLD` that is already pending.
 //!
 //! We therefore watch each parent until it has had its chance to react, and resume it again if it
 //! stops. Watching for any longer would also resume a process that the user stops on purpose.
@@ -32,7 +32,8 @@ type Parents = HashMap<Pid, u64>;
 pub(crate) enum Resumption {
     /// The job has not been sent `SIGCONT` yet.
     Requested,
-    /// The processes in `resumed` have been sent `SIGCONT`, but `parents` may still stop themselves.
+    /// The processes in `resumed` have been sent `SIGCONT`, but `parents` may still stop
+    /// themselves.
     Watching {
         resumed: Vec<Pid>,
         parents: Parents,
@@ -70,8 +71,8 @@ impl Resumption {
         })
     }
 
-    /// Returns how long to wait before the next step. Most wrappers react immediately, so the pauses
-    /// grow.
+    /// Returns how long to wait before the next step. Most wrappers react immediately, so the
+    /// pauses grow.
     pub(crate) fn pause(&self) -> Duration {
         match self {
             Self::Requested => Duration::MAX,

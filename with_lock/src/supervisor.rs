@@ -234,8 +234,8 @@ impl<'a> Supervisor<'a> {
         if self.job.processes.group() == Group::Foreground && getsid(None) == Ok(getpgrp()) {
             return;
         }
-        // We send no heartbeats while the job reacts to `SIGTSTP`, so only give it that chance if the
-        // watcher would step in before the lease ends.
+        // We send no heartbeats while the job reacts to `SIGTSTP`, so only give it that chance if
+        // the watcher would step in before the lease ends.
         let is_suspended = if self.heartbeat().time_to_run(self.ttl) < min_silence(self.ttl) {
             self.job.processes.freeze(Duration::ZERO)
         } else {

@@ -143,8 +143,8 @@ impl Watcher {
 
     /// Completes when the job has to be suspended, unless another heartbeat follows this one.
     ///
-    /// At the end of a lease, there is no time to find out from missing heartbeats whether with_lock
-    /// is still running, so we ask the kernel.
+    /// At the end of a lease, there is no time to find out from missing heartbeats whether
+    /// with_lock is still running, so we ask the kernel.
     async fn until_unresponsive(&self, with_lock: Option<Pid>, heartbeat: Heartbeat) {
         let silent_at = Instant::now() + min_silence(self.ttl);
         sleep(heartbeat.time_to_freeze(self.ttl)).await;

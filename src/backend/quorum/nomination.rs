@@ -51,8 +51,8 @@
 //!   which removes it and passes on any lock that it was granted. A grant to a contender that has
 //!   already left is passed on too.
 //!
-//! The model in `tests/models/src/quorum_queue_model.rs` searches for a state from which no contender can
-//! get the lock.
+//! The model in `tests/models/src/quorum_queue_model.rs` searches for a state from which no
+//! contender can get the lock.
 
 use std::future::poll_fn;
 use std::slice;

@@ -11,7 +11,8 @@
 //!
 //! `force_release` leaves a marker on each server where it finds a holder, and that server then
 //! refuses the holder's repairs. The next acquire overwrites the marker, so a holder that has seen
-//! one marker stops repairing all servers. `tests/models/src/quorum_holding_model.rs` checks both rules.
+//! one marker stops repairing all servers. `tests/models/src/quorum_holding_model.rs` checks both
+//! rules.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The scripts for shared locks on a real server. These tests cover what the queue model in
-//! `tests/models/` does not: adopted leases, leftovers from other holders, and more entries than a single
-//! call reads.
+//! `tests/models/` does not: adopted leases, leftovers from other holders, and more entries than a
+//! single call reads.
 
 mod refusals;
 

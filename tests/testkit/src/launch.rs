@@ -119,9 +119,9 @@ impl Launch {
         self.tls.is_some()
     }
 
-    /// Allows a cluster bus without TLS, if `output` shows that the server refused to start for that
-    /// reason, as Redis does since 8.12. The bus only listens on loopback. The option cannot be
-    /// passed in advance, because servers that do not know it abort.
+    /// Allows a cluster bus without TLS, if `output` shows that the server refused to start for
+    /// that reason, as Redis does since 8.12. The bus only listens on loopback. The option cannot
+    /// be passed in advance, because servers that do not know it abort.
     pub(crate) fn unprotect_bus_if_required(self, output: &str) -> Self {
         if output.contains("cluster-bus-port-protected-mode") {
             self.and(&["--cluster-bus-port-protected-mode", "no"])

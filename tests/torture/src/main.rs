@@ -106,8 +106,8 @@ struct Arguments {
     list: bool,
     /// Add known bugs to redlease, one at a time, and fail unless this test catches each of them
     ///
-    /// Each bug is a patch in tests/torture/mutations, which is applied to a copy of the workspace. If no
-    /// NAME is given, all of the patches are tested.
+    /// Each bug is a patch in tests/torture/mutations, which is applied to a copy of the workspace.
+    /// If no NAME is given, all of the patches are tested.
     #[arg(long, num_args = 0.., value_name = "NAME")]
     mutations: Option<Vec<String>>,
     /// Check that every patch in tests/torture/mutations still applies and compiles
