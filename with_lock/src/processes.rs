@@ -128,12 +128,14 @@ impl Processes {
     /// On a host with many processes, a full scan takes longer than the key outlives the lease.
     /// PIDs are reused, so call [`Self::forget_strangers`] soon.
     pub(crate) fn note_strangers(&mut self) {
-        if self.strangers.is_empty() {
-            let mut strangers: HashSet<Pid> = tree::all_pids().into_iter().flatten().collect();
-            for process in self.find().unwrap_or_default() {
-                strangers.remove(&process.pid);
-            }
-            self.strangers = strangers;
+        if !self.strangers.is_empty() {
+            return;
+        }
+        // List the processes first, so that one that the job starts in between is not a stranger.
+        let everyone: HashSet<Pid> = tree::all_pids().into_iter().flatten().collect();
+        if let Some(job) = self.find() {
+            let job: HashSet<Pid> = job.iter().map(|process| process.pid).collect();
+            self.strangers = &everyone - &job;
         }
     }
 
@@ -168,7 +170,9 @@ impl Processes {
         // Suspend all processes first, so that none can fork or react to the death of another while
         // we kill them one by one.
         let (stopped, _) = self.stop_each(Duration::ZERO);
-        for pid in stopped {
+        // Children go first. If a parent's death orphaned a stopped process group, the kernel would
+        // resume that group.
+        for pid in stopped.into_iter().rev() {
             let _ = kill_process(pid, Signal::KILL);
         }
         self.send_to(self.find().as_deref(), Signal::KILL);
@@ -225,9 +229,9 @@ impl Processes {
         is_frozen
     }
 
-    /// Sends `SIGSTOP` to every process in the job. Returns their PIDs, and whether all of them
-    /// could be suspended.
-    fn stop_each(&self, time_to_spare: Duration) -> (HashSet<Pid>, bool) {
+    /// Sends `SIGSTOP` to every process in the job. Returns their PIDs, with parents before their
+    /// children, and whether all of them could be suspended.
+    fn stop_each(&self, time_to_spare: Duration) -> (Vec<Pid>, bool) {
         let deadline = Instant::now() + time_to_spare.min(MAX_WAIT_FOR_PARENTS);
         // Scanning `/proc` is slow on a busy machine, so first suspend the processes that we can
         // reach without a scan.
@@ -235,23 +239,25 @@ impl Processes {
         // A process may fork just before it is suspended, so repeat the scan until it finds no new
         // processes.
         let mut seen = HashSet::new();
+        let mut stopped = Vec::new();
         loop {
             let Some(mut found) = self.find() else {
                 self.send_to(None, Signal::STOP);
-                return (seen, true);
+                return (stopped, true);
             };
             found.retain(|process| seen.insert(process.pid));
             if found.is_empty() {
-                return (seen, true);
+                return (stopped, true);
             }
             let mut is_refused = false;
             for process in found {
                 self.wait_for_parent(&process, deadline);
                 let sent = kill_process(process.pid, Signal::STOP);
+                stopped.push(process.pid);
                 is_refused |= sent == Err(Errno::PERM) && process.is_running();
             }
             if is_refused {
-                return (seen, false);
+                return (stopped, false);
             }
         }
     }
@@ -351,19 +357,28 @@ mod tests {
         Command::new("sleep").arg("30").spawn().unwrap()
     }
 
+    fn finds(processes: &Processes, child: &Child) -> bool {
+        let found = processes.find().unwrap();
+        found.iter().any(|it| it.pid == Pid::from_child(child))
+    }
+
     #[test]
-    fn a_scan_that_skips_strangers_finds_old_and_new_processes() {
+    fn a_scan_skips_strangers_until_they_are_forgotten() {
         let old = sleeper();
         let mut processes = Processes::new(getpid(), Pid::from_child(&old), Group::Foreground);
         processes.note_strangers();
         assert!(processes.strangers.contains(&getpid()));
         let new = sleeper();
-        let found = processes.find().unwrap();
+        assert!(finds(&processes, &old) && finds(&processes, &new));
+
+        // Pretend that the new process has reused a stranger's PID.
+        processes.strangers.insert(Pid::from_child(&new));
+        assert!(!finds(&processes, &new));
+        processes.forget_strangers();
+        assert!(finds(&processes, &new));
         for mut child in [old, new] {
-            let pid = Pid::from_child(&child);
             child.kill().unwrap();
             child.wait().unwrap();
-            assert!(found.iter().any(|process| process.pid == pid));
         }
     }
 }

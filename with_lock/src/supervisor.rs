@@ -175,24 +175,28 @@ impl<'a> Supervisor<'a> {
     /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "terminated"
     /// or "killed", for use in a message.
     pub(crate) async fn stop(&mut self, grace: Duration) -> &'static str {
-        // The key expires in a moment. `SIGSTOP` is the quickest way to keep the job from taking
-        // another step, and nothing can react to it before it is killed.
-        if grace.is_zero() && self.guard.lost_reason() == Some(LostReason::Expired) {
-            self.job.processes.freeze(Duration::ZERO);
+        // The key expires in a moment, so there is no time for a `SIGTERM` that the job could not
+        // act on anyway.
+        let is_urgent = grace.is_zero() && self.guard.lost_reason() == Some(LostReason::Expired);
+        if !is_urgent && self.terminate(grace).await {
+            return "terminated";
         }
+        while !self.job.has_ended() {
+            self.job.processes.kill();
+            self.job.processes.forget_strangers();
+            let _ = timeout(POLL_INTERVAL, self.wait_for_all()).await;
+        }
+        "killed"
+    }
+
+    /// Sends `SIGTERM` to the job, and returns whether it has exited within `grace`.
+    async fn terminate(&mut self, grace: Duration) -> bool {
         self.job.processes.forward_signal(Signal::TERM);
         self.job.processes.forget_strangers();
         self.grace = Some((Instant::now(), grace));
         // A suspended process cannot handle the signal until it is resumed.
         self.resume();
-        if timeout(grace, self.wait_for_all()).await.is_ok() {
-            return "terminated";
-        }
-        while !self.job.has_ended() {
-            self.job.processes.kill();
-            let _ = timeout(POLL_INTERVAL, self.wait_for_all()).await;
-        }
-        "killed"
+        timeout(grace, self.wait_for_all()).await.is_ok()
     }
 
     async fn wait_for_all(&mut self) {

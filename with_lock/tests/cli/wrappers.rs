@@ -242,6 +242,17 @@ fn a_job_cleans_up_undisturbed_after_an_outage() {
 }
 
 #[test]
+fn p1_killing_a_job_does_not_resume_any_part_of_it() {
+    // This only fails if the shell dies before the worker, so try it several times.
+    for_each(&[TIMEOUT; 4], |wrapper| {
+        let scene = Scene::start("--ttl 4s --grace 0", wrapper);
+        scene.link.hold();
+        let (events, end) = scene.end();
+        assert_eq!((end.code, events), (Some(74), Vec::new()));
+    });
+}
+
+#[test]
 fn the_whole_job_resumes_when_with_lock_continues() {
     for_each(&WRAPPERS, suspend_and_continue);
 }
