@@ -32,9 +32,10 @@ pub(crate) fn margin(ttl: Duration) -> Duration {
     ttl / 100 + Duration::from_millis(2)
 }
 
-/// Returns how long a lease is valid locally, measured from when its request was sent.
+/// Returns how long a lease is valid locally, measured from when its request was sent. A late
+/// renewal can ask for less than the margin, and then adds nothing to the lease.
 pub(crate) fn lease_time(ttl: Duration) -> Duration {
-    ttl - margin(ttl)
+    ttl.saturating_sub(margin(ttl))
 }
 
 /// Lock options that have not been validated yet. Also used for a locker's defaults.
@@ -226,6 +227,13 @@ mod tests {
     fn the_defaults_are_usable() {
         let checked = Options::default().check(None, Kind::Mutex).unwrap();
         assert_eq!(checked.renew_every, Some(Duration::from_secs(10) / 3));
+    }
+
+    #[test]
+    fn p3_a_renewal_for_less_than_the_margin_gives_no_lease() {
+        for millis in [1, 2] {
+            assert_eq!(lease_time(Duration::from_millis(millis)), Duration::ZERO);
+        }
     }
 
     #[test]
