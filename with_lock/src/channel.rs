@@ -28,8 +28,11 @@ use crate::tree::parse_pid;
 /// The events that the watcher reports to with_lock.
 pub(crate) enum Report {
     Started(Pid),
-    /// The watcher has suspended the job, and leaves it to with_lock to resume it.
+    /// The watcher has suspended the job.
     Suspended,
+    /// The watcher has since received a heartbeat that lets the job run, and leaves it to with_lock
+    /// to resume it. Waiting for this ensures that the job does not run without a working watcher.
+    Resumable,
     CommandEnded(ExitStatus),
     AllEnded,
 }
@@ -99,7 +102,8 @@ impl Channel {
     pub(crate) fn send_report(&mut self, report: &Report) {
         self.send(&match report {
             Report::Started(pid) => format!("started {pid}"),
-            Report::Suspended => "suspended all".to_owned(),
+            Report::Suspended => "job suspended".to_owned(),
+            Report::Resumable => "job resumable".to_owned(),
             Report::CommandEnded(status) => format!("ended {}", status.into_raw()),
             Report::AllEnded => "ended all".to_owned(),
         });
@@ -110,7 +114,8 @@ impl Channel {
         let line = self.next_line().await?;
         Some(match line.split_once(' ')? {
             ("started", pid) => Report::Started(parse_pid(pid)?),
-            ("suspended", "all") => Report::Suspended,
+            ("job", "suspended") => Report::Suspended,
+            ("job", "resumable") => Report::Resumable,
             ("ended", "all") => Report::AllEnded,
             ("ended", status) => Report::CommandEnded(ExitStatus::from_raw(status.parse().ok()?)),
             _ => return None,

@@ -23,8 +23,9 @@ const SUSPEND_GRACE: Duration = Duration::from_millis(300);
 /// What [`Job::changed`] has seen.
 #[derive(PartialEq, Eq)]
 pub(crate) enum Change {
-    Exit,
-    Suspension,
+    /// The job can be resumed after the watcher has suspended it.
+    Resumable,
+    Other,
 }
 
 pub(crate) struct Job {
@@ -38,6 +39,7 @@ pub(crate) struct Job {
     inherited: Vec<Pid>,
     status: Option<ExitStatus>,
     has_ended: bool,
+    is_suspended: bool,
 }
 
 impl Job {
@@ -83,6 +85,7 @@ impl Job {
             inherited: inherited.iter().map(|process| process.pid).collect(),
             status: None,
             has_ended: false,
+            is_suspended: false,
         })
     }
 
@@ -97,6 +100,11 @@ impl Job {
         self.has_ended
     }
 
+    /// Returns whether the watcher has suspended the job, and has not let us resume it yet.
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.is_suspended
+    }
+
     pub(crate) fn has_watcher(&self) -> bool {
         self.watcher.is_some()
     }
@@ -105,15 +113,15 @@ impl Job {
         self.channel.send_heartbeat(heartbeat);
     }
 
-    /// Waits until the command, the whole job or the watcher exits, or until the watcher suspends
-    /// the job. Cancel safe.
+    /// Waits until the command, the whole job or the watcher exits, or until the watcher reports on
+    /// a suspension. Cancel safe.
     pub(crate) async fn changed(&mut self) -> Change {
         if !self.has_watcher() {
             while self.processes.any_exists() {
                 let _ = timeout(POLL_INTERVAL, self.children.reap()).await;
             }
             self.has_ended = true;
-            return Change::Exit;
+            return Change::Other;
         }
         let report = tokio::select! {
             biased;
@@ -126,14 +134,18 @@ impl Job {
                 self.status = Some(status);
             }
             Some(Report::AllEnded) => self.has_ended = true,
-            Some(Report::Suspended) => return Change::Suspension,
+            Some(Report::Suspended) => self.is_suspended = true,
+            Some(Report::Resumable) => {
+                self.is_suspended = false;
+                return Change::Resumable;
+            }
             Some(Report::Started(_)) => {}
             None => {
                 self.watcher = None;
                 self.processes.adopt(std::mem::take(&mut self.inherited));
             }
         }
-        Change::Exit
+        Change::Other
     }
 
     /// Suspends the job with `SIGTSTP`, followed by `SIGSTOP`. Returns `false` if a process could

@@ -147,10 +147,11 @@ impl<'a> Supervisor<'a> {
             self.forward_signal(signal);
         }
         // The watcher may have suspended the command's background processes after it had exited.
+        // Do not leave them behind in that state.
         if let Ok(change) = timeout(Duration::ZERO, self.job.changed()).await {
             self.handle_change(change);
         }
-        (!self.is_signalled).then_some(status)
+        (!self.is_signalled && !self.job.is_suspended()).then_some(status)
     }
 
     /// Prints a one-time notice if leftover processes keep the lock after the command has exited. A
@@ -210,7 +211,7 @@ impl<'a> Supervisor<'a> {
     }
 
     fn handle_change(&mut self, change: Change) {
-        if change == Change::Suspension {
+        if change == Change::Resumable {
             self.resume();
         }
     }

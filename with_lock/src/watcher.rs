@@ -97,6 +97,7 @@ impl Watcher {
         };
 
         let mut silence = pin!(self.until_unresponsive(with_lock, heartbeat));
+        let mut is_frozen = false;
         // Every heartbeat sets the timer again, even if we have already suspended the job, because
         // with_lock may have resumed the job after sending it.
         let mut is_timer_set = true;
@@ -108,11 +109,16 @@ impl Watcher {
                     heartbeat = next;
                     silence.set(self.until_unresponsive(with_lock, heartbeat));
                     is_timer_set = true;
+                    if is_frozen && !heartbeat.time_to_run(self.ttl).is_zero() {
+                        channel.send_report(&Report::Resumable);
+                        is_frozen = false;
+                    }
                 }
                 () = &mut silence, if is_timer_set => {
                     job.processes.freeze(heartbeat.time_to_run(self.ttl) / 2);
                     channel.send_report(&Report::Suspended);
                     is_timer_set = false;
+                    is_frozen = true;
                 }
                 report = job.next_report(), if !job.has_ended => channel.send_report(&report),
                 signal = signals.next() => forward(signal, with_lock),

@@ -154,14 +154,16 @@ fn p1_without_a_grace_period_a_job_takes_no_step_after_an_outage() {
 
 #[test]
 fn p1_heartbeats_that_are_read_after_the_lease_has_ended_do_not_resume_the_job() {
-    let scene = Scene::start("--ttl 4s", "");
+    let scene = Scene::start("--ttl 6s", "");
     scene.running.signal(Signal::STOP);
     scene.until_suspended();
+    // Give the watcher the time to report the suspension.
+    thread::sleep(Duration::from_millis(200));
     // Let with_lock send heartbeats that the watcher does not read.
     let stopped = scene.stop_watcher();
     scene.running.signal(Signal::CONT);
-    eventually_blocking("the lease is renewed", || scene.millis_left() > 3300);
-    eventually_blocking("heartbeats pile up", || scene.millis_left() < 3000);
+    eventually_blocking("the lease is renewed", || scene.millis_left() > 5000);
+    eventually_blocking("heartbeats pile up", || scene.millis_left() < 4500);
     scene.running.signal(Signal::STOP);
     scene.next_holder();
     drop(stopped);
