@@ -152,7 +152,13 @@ impl Watcher {
     /// At the end of a lease, there is no time to find out from missing heartbeats whether
     /// with_lock is still running, so we ask the kernel.
     async fn until_unresponsive(&self, with_lock: Option<Pid>, heartbeat: Heartbeat) {
-        let silent_at = Instant::now() + min_silence(self.ttl);
+        let mut patience = min_silence(self.ttl);
+        if self.grace.is_zero() {
+            // The job is about to be killed, and must take no step once the key has expired. Give
+            // with_lock half of the safety margin to do so, or to report a renewal.
+            patience = patience.min(heartbeat.lease_left() + self.ttl / 200);
+        }
+        let silent_at = Instant::now() + patience;
         sleep(heartbeat.time_to_freeze(self.ttl)).await;
         while Instant::now() < silent_at && with_lock.and_then(tree::state) != Some(State::Stopped)
         {
