@@ -12,7 +12,9 @@ use std::time::Duration;
 use rustix::process::{Signal, geteuid, kill_process};
 use testkit::{Proxy, Server, eventually_blocking, report_skip};
 
-use crate::common::{End, PROGRAM, Running, as_pid, ask, shell, signals_in, state, write_script};
+use crate::common::{
+    End, PROGRAM, Running, as_pid, ask, lives, shell, signals_in, state, write_script,
+};
 use crate::terminal::terminal;
 
 /// Takes steps until the file `done` exists or its directory is removed. After `SIGTERM`, it needs
@@ -55,7 +57,7 @@ impl Scene {
     fn start(options: &str, wrapper: &str) -> Self {
         Self::start_with(options, wrapper, |server, line| {
             // script(1) would otherwise pass the end of its input on to the worker's terminal.
-            let mut command = shell(server, &format!("{line}; exit"));
+            let mut command = shell(server, &format!("exec {line}"));
             Running::start(command.env("SHELL", "/bin/sh").stdin(Stdio::piped()))
         })
     }
@@ -143,7 +145,9 @@ impl Scene {
 
     /// Waits for the run to exit. Returns the events until then, and how it ended.
     fn end(self) -> (Vec<String>, End) {
-        eventually_blocking("with_lock exits", || self.state("with_lock.pid").is_none());
+        eventually_blocking("with_lock exits", || {
+            !lives(self.read("with_lock.pid").trim())
+        });
         (self.events(), self.running.end())
     }
 
