@@ -7,9 +7,10 @@
 -- the start of the holder's value, which is used to resolve a split vote.
 --
 -- Also returns {SECOND_NAME, 0} if this value has already written the counter. A quorum never asks
--- a server again for a value that it has granted, so the server must be listed under two names, and
--- its vote must not count twice. A value that received the key through the queue does not trigger
--- this, because it has not written the counter.
+-- a server again for a value that it has granted. Unless restore.lua has overtaken this request,
+-- the server must therefore be listed under two names, and its vote must not count twice. A value
+-- that received the key through the queue does not trigger this, because it has not written the
+-- counter.
 local TAKEN, SECOND_NAME = 0, 2
 if holder then
   if holder ~= ARGV[1] then

@@ -247,6 +247,42 @@ async fn p2_servers_that_come_back_empty_one_after_the_other_are_repaired() {
     until_released(&servers.0, [lock.key()]).await;
 }
 
+/// The request for a vote runs on the caller's runtime, and repairs run on the watchdog's thread. A
+/// job that blocks right after acquiring lets a repair reach a slow server first.
+#[tokio::test]
+async fn p13_a_server_that_is_repaired_before_it_votes_still_counts() {
+    let mut servers = Servers::start(3);
+    let link = Proxy::in_front_of(servers.0[2].port);
+    let urls = [servers.0[0].url(), servers.0[1].url(), link.url()];
+    let locker = connect_within(2 * DEADLINE, urls).await;
+    let lock = locker
+        .mutex(unique_key())
+        .ttl(Duration::from_secs(600))
+        .renew_every(Duration::from_millis(50));
+    link.hold();
+    let guard = lock.lock().await.unwrap();
+    link.pass();
+
+    // The new server does not know the script yet. It only runs the vote when the request is sent
+    // again with the script's source, which cannot happen while this thread is blocked.
+    let slow = &servers.0[2];
+    eventually_blocking("the slow server is repaired", || {
+        slow.get(lock.key()).is_some()
+    });
+    let before = slow.calls("eval");
+    eventually("the slow server has run the vote", || {
+        slow.calls("eval") > before
+    })
+    .await;
+
+    servers.0[0].kill();
+    // The first renewal can start before the reply to the vote has been read.
+    for _ in 0..3 {
+        let renewed = guard.renew().await;
+        renewed.expect("two of three servers should be enough to renew the lock");
+    }
+}
+
 #[tokio::test]
 async fn p7_a_repair_never_overwrites_another_holder() {
     let servers = Servers::start(3);

@@ -20,7 +20,8 @@
 //!   the claim does not ask for any others, and if that release gets no reply, the claim ends. This
 //!   ensures that a delayed release cannot remove a key that counts towards a majority.
 //! * **S5** Once a server has replied that it already voted for the claim under another name, no
-//!   later reply under the second name counts for that claim.
+//!   later reply under the second name counts for that claim. This does not apply if a repair may
+//!   have set the key first, because that causes the same reply.
 //!
 //! It follows that a repair never outlives a release. S1 stops a repair that was about to start
 //! when the release began, and S2 undoes one that was in flight. When a release is retried, the
@@ -102,6 +103,8 @@ struct MemberState {
     vote: Option<Vote>,
     /// Whether the server has confirmed setting the key, and has not answered a release since.
     has_key: bool,
+    /// Whether a repair has been started on the server (S5).
+    has_repair_begun: bool,
     /// Whether a failed release is in the server's [`Backlog`](super::backlog::Backlog).
     is_in_backlog: bool,
     /// Whether the server is also in the quorum under another name (S5).
@@ -160,6 +163,15 @@ impl ClaimState {
     /// (S3).
     pub(super) fn may_have_key(&self, member: usize) -> bool {
         self.state.lock().at(member).possible_grants > 0
+    }
+
+    /// Call this before sending a repair to a server.
+    pub(super) fn begin_repair(&self, member: usize) {
+        self.state.lock().at(member).has_repair_begun = true;
+    }
+
+    pub(super) fn has_repair_begun(&self, member: usize) -> bool {
+        self.state.lock().at(member).has_repair_begun
     }
 
     /// Call this before asking a server for its vote. Returns `false` if the server has already

@@ -104,6 +104,7 @@ async fn restore_key(server: Arc<QuorumServer>, claim: Arc<Claim>, timeout: Dura
             let claim = Arc::clone(&claim);
             async move { backend.restore(&claim, fences, timeout).await }
         };
+        state.begin_repair(server.member);
         match state.start_set_request(server.member, request).await {
             Some(Ok(Restoration::Restored)) => {
                 state.set_repaired(server.member);

@@ -13,6 +13,7 @@ use crate::backend::quorum::Quorum;
 use crate::backend::quorum::claim_state::{ClaimState, Vote, state_of};
 use crate::backend::quorum::majority::{Stragglers, nth_smallest_ttl};
 use crate::backend::quorum::repair::FIRST_REPAIR_DELAY;
+use crate::backend::quorum::server::QuorumServer;
 use crate::backend::redis::pool::distinct_servers::DuplicateServer;
 use crate::backend::timeout::pause_aware_timeout;
 use crate::backend::{Attempt, Claim, Fences, InGrace};
@@ -219,7 +220,7 @@ impl Quorum {
             let server = Arc::clone(server);
             let claim = Arc::clone(claim);
             let attempt = state.start_set_request(member, async move {
-                let request = server.backend.acquire(&claim, fences, timeout);
+                let request = request_vote(&server, &claim, fences, timeout);
                 server.timed(request).await
             });
             let state = Arc::clone(state);
@@ -288,6 +289,33 @@ impl Quorum {
             }
         }
         ballot
+    }
+}
+
+/// The error for a request for a vote that may have found the key of its own claim's repair.
+#[derive(Debug, thiserror::Error)]
+#[error("a repair reached the server before the request for its vote")]
+struct OvertakenByRepair;
+
+/// Asks one server for its vote.
+///
+/// Once the other servers have granted the lock, the watchdog can repair this one before a delayed
+/// request runs on it. The server then replies that it has already voted, which does not mean that
+/// it is listed under two names (S5).
+async fn request_vote(
+    server: &QuorumServer,
+    claim: &Arc<Claim>,
+    fences: Fences,
+    timeout: Duration,
+) -> Result<Attempt, Fault> {
+    match server.backend.acquire(claim, fences, timeout).await {
+        Err(fault)
+            if fault.cause.is::<DuplicateServer>()
+                && state_of(claim).has_repair_begun(server.member) =>
+        {
+            Err(Fault::temporary(&fault.server, OvertakenByRepair))
+        }
+        reply => reply,
     }
 }
 

@@ -4,7 +4,9 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use redlease::{Error, LockGuard, Locker, blocking};
-use testkit::{DEADLINE, Proxy, Server, Servers, eventually, unique_key};
+use testkit::{DEADLINE, Mode, Proxy, Server, Servers, eventually, unique_key};
+
+use crate::common::waiters::until_queued;
 
 /// Long enough that nothing expires during a test.
 const TTL: Duration = Duration::from_secs(600);
@@ -109,6 +111,40 @@ async fn p2_an_aliased_server_counts_once_in_renewals_without_the_info_permissio
     for guard in &guards {
         assert_lost_without(&links[1], guard).await;
     }
+}
+
+/// The second vote comes from the name whose queue the caller has waited in.
+#[tokio::test]
+async fn p2_an_aliased_server_counts_once_for_a_waiter_without_the_info_permission() {
+    let servers = Servers::start(3);
+    let [aliased, other] = [&servers.0[0], &servers.0[1]];
+    let () = aliased.command(&["ACL", "SETUSER", "default", "-info"]);
+    // The queue is on the first server in order of name.
+    let mut links = [aliased.port; 3].map(Proxy::in_front_of);
+    links.sort_by_key(Proxy::server);
+    links[1].redirect_to(other.port);
+    let locker = connect_with_long_timeout(links.iter().map(Proxy::url)).await;
+    let lock = locker.mutex(unique_key()).ttl(TTL);
+
+    let holder = connect_with_long_timeout(servers.urls()).await;
+    let held = holder.mutex(lock.key()).ttl(TTL).lock().await.unwrap();
+    eventually("every server has the key", || {
+        servers.with_key(lock.key()) == 3
+    })
+    .await;
+    let (guard, ()) = tokio::join!(lock.lock(), async {
+        until_queued(aliased, lock.key(), 1).await;
+        links[0].set(Mode::Hold, Mode::Pass);
+        held.unlock().await.unwrap();
+    });
+    let guard = guard.unwrap();
+    links[0].pass();
+
+    links[1].refuse();
+    // The second name counts until the reply to its vote has been read.
+    let renewing = async { while guard.renew().await.is_ok() {} };
+    let failed = tokio::time::timeout(DEADLINE, renewing).await;
+    failed.expect("renewing should fail when only one of three servers can be reached");
 }
 
 #[tokio::test]
