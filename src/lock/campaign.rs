@@ -267,7 +267,7 @@ impl Lock {
             return false;
         };
         // Start the next round in the queue. On a quorum, trying to acquire directly could win the
-        // votes ahead of the candidate whose turn it is.
+        // votes ahead of the nominated candidate.
         for held in previous.guard.lock.leases() {
             self.handle.table.mark_contended(&held.state);
         }

@@ -147,10 +147,10 @@ async fn permits_with_staggered_delayed_releases_are_granted_promptly_in_memory(
 }
 
 /// In an earlier version of redlease, a quorum waiter treats any message that contains its value as
-/// its turn. It would ask for votes without success, and its process would then stop using the
-/// queue.
+/// its nomination. It would ask for votes without success, and its process would then stop using
+/// the queue.
 #[tokio::test]
-async fn a_waiter_of_a_quorum_gets_no_message_with_its_value_before_its_turn() {
+async fn a_waiter_of_a_quorum_gets_no_message_with_its_value_before_its_nomination() {
     let server = Server::start();
     let guard = connect(&server).await.mutex("k").lock().await.unwrap();
     let mut client = server.client();

@@ -14,8 +14,8 @@ const STALE_LEASE: u64 = 1000 * MS;
 const CLOCK_TOLERANCE: u64 = 100 * MS;
 /// The minimum TTL of a waiter in the queue. It can be granted the lock until that TTL expires.
 pub(super) const WAITER_TTL: u64 = 500 * MS;
-/// A waiter on a quorum gives up its turn at the first heartbeat after this time.
-const MAX_TURN: u64 = 250 * MS;
+/// A waiter on a quorum gives up its nomination at the first heartbeat after this time.
+const MAX_NOMINATION: u64 = 250 * MS;
 
 impl<'a> Checker<'a> {
     /// P3, P4, P9, P10: checks how long each value stayed in the key.
@@ -135,13 +135,16 @@ impl<'a> Checker<'a> {
         ends.max().unwrap_or(seen)
     }
 
-    /// Returns a lower bound on when a waiter last renewed this value during its turn. On a quorum,
+    /// Returns a lower bound on when a waiter last renewed this value while nominated. On a quorum,
     /// a waiter keeps the queue server's vote while it asks the other servers.
     fn renewed_by_waiter(&self, key: usize, value: &str, run: &ValueRun) -> u64 {
         let lane = lane_of(value);
         let longest_ttl = (TTLS[key] * MS).max(WAITER_TTL);
-        let end_of_turn = run.first.1 + MAX_TURN + longest_ttl / 3;
-        let renewed = run.expires.saturating_sub(longest_ttl).min(end_of_turn);
+        let end_of_nomination = run.first.1 + MAX_NOMINATION + longest_ttl / 3;
+        let renewed = run
+            .expires
+            .saturating_sub(longest_ttl)
+            .min(end_of_nomination);
         let waits = self.record.claims.iter().filter(|claim| claim.key == key);
         let waits = waits.filter(|claim| Some(claim.lane) == lane && claim.called <= run.first.1);
         let ends = waits.map(|claim| {
@@ -642,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn p10_a_waiter_may_keep_a_vote_that_it_renews_during_its_turn() {
+    fn p10_a_waiter_may_keep_a_vote_that_it_renews_while_nominated() {
         // The waiter later gets the lock with another value.
         let stays = |got, until, expires| {
             let scenario = Scenario::new().claim(hold(0, 2, (got, got + 50)).called(90));
@@ -653,7 +656,7 @@ mod tests {
         stays(2000, 801, 900).assert_violation("P9, P10");
         // The key was never renewed.
         stays(2000, 501, 600).assert_violation("P9, P10");
-        // The key was renewed for longer than a turn lasts.
+        // The key was renewed for longer than a nomination lasts.
         stays(2000, 1500, 1800).assert_violation("P9, P10");
         // The key was renewed after the wait had ended.
         stays(200, 601, 900).assert_violation("P9, P10");
