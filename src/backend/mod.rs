@@ -151,7 +151,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// Stops tracking the requests of a claim that was [adopted](Self::adopt) on behalf of another
     /// process. Any that are still outstanding are harmless, whereas following them with a release
-    /// would free the lock.
+    /// would free the lock. Does nothing in a store that has no such requests.
     fn forget(&self, claim: &Claim);
 
     // Required: inspecting locks, and taking them away.
@@ -168,6 +168,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     ) -> BackendFuture<'a, Holders>;
 
     /// Frees the state that the store keeps for notifying clients that [watch](Self::watch) a key.
+    /// Does nothing in a store that keeps no such state.
     fn unwatch<'a>(
         &'a self,
         key: &'a Arc<Key>,
@@ -231,16 +232,6 @@ pub(crate) trait Backend: Send + Sync + 'static {
         unsupported(&self.server())
     }
 
-    /// Waits until enough replicas have confirmed the writes to the lock's server (P14), without
-    /// modifying anything. Only called after the store has reported too few replicas.
-    fn wait_for_replicas<'a>(
-        &'a self,
-        _claim: &'a Claim,
-        _timeout: Duration,
-    ) -> BackendFuture<'a, ()> {
-        unsupported(&self.server())
-    }
-
     // Optional: saving requests. The defaults work for any store.
 
     /// Returns whether one call to [`acquire_all`](Self::acquire_all) can acquire both keys, as far
@@ -251,6 +242,9 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// Acquires up to [`MAX_KEYS_PER_REQUEST`] locks in order, in a single request. They all get
     /// the same fencing token, which is at least `floor`. Safe to retry with the same values.
+    ///
+    /// Only called for keys that [`can_acquire_together`](Self::can_acquire_together) accepts, so
+    /// override both methods or neither.
     fn acquire_all<'a>(
         &'a self,
         _claims: &'a [Arc<Claim>],
@@ -312,6 +306,16 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Returns the maximum number of fencing tokens that can be reserved in one request.
     fn max_fence_block(&self) -> u64 {
         u64::MAX
+    }
+
+    /// Waits until enough replicas have confirmed the writes to the lock's server (P14), without
+    /// modifying anything. Only called after the store has reported too few replicas.
+    fn wait_for_replicas<'a>(
+        &'a self,
+        _claim: &'a Claim,
+        _timeout: Duration,
+    ) -> BackendFuture<'a, ()> {
+        unsupported(&self.server())
     }
 
     /// Returns the maximum time for which a failover will continue to hold back requests. This is
