@@ -21,7 +21,8 @@
 //!   ensures that a delayed release cannot remove a key that counts towards a majority.
 //! * **S5** Once a server has replied that it already voted for the claim under another name, no
 //!   later reply under the second name counts for that claim. This does not apply if a repair may
-//!   have set the key first, because that causes the same reply.
+//!   have set the key first, because that causes the same reply. So does a write-back of the
+//!   fencing token, which is therefore not sent to a server while its vote is outstanding.
 //!
 //! It follows that a repair never outlives a release. S1 stops a repair that was about to start
 //! when the release began, and S2 undoes one that was in flight. When a release is retried, the
@@ -66,8 +67,8 @@ pub(super) struct Vote {
 #[derive(Default)]
 pub(crate) struct ClaimState {
     state: Mutex<Inner>,
-    /// Notified whenever a release on one of the servers finishes.
-    release_ended: Notify,
+    /// Notified whenever a release or a request for a vote finishes on one of the servers.
+    request_ended: Notify,
 }
 
 #[derive(Default)]
@@ -99,6 +100,8 @@ struct MemberState {
     /// Set when the server is asked for its vote, so that it is not asked twice (S4). Cleared when
     /// it refuses or the vote is released.
     is_vote_requested: bool,
+    /// The number of requests for its vote that have not been answered, failed or been cancelled.
+    vote_requests: usize,
     /// The server's vote, even if it arrived after the attempt had ended.
     vote: Option<Vote>,
     /// Whether the server has confirmed setting the key, and has not answered a release since.
@@ -178,6 +181,21 @@ impl ClaimState {
     /// been asked and must not be asked again (S4).
     pub(super) fn begin_attempt(&self, member: usize) -> bool {
         !std::mem::replace(&mut self.state.lock().at(member).is_vote_requested, true)
+    }
+
+    /// Marks a request for a server's vote as in flight until the returned guard is dropped.
+    pub(super) fn voting(self: &Arc<Self>, member: usize) -> impl Drop + Send + use<> {
+        self.state.lock().at(member).vote_requests += 1;
+        scopeguard::guard(Arc::clone(self), move |claim| {
+            claim.state.lock().at(member).vote_requests -= 1;
+            claim.request_ended.notify_waiters();
+        })
+    }
+
+    /// Waits until no request for the server's vote is in flight (S5).
+    pub(super) async fn vote_finished(&self, member: usize) {
+        self.wait_while(|| self.state.lock().at(member).vote_requests > 0)
+            .await;
     }
 
     /// Returns how many servers have been asked for their votes but have not replied.
@@ -352,7 +370,7 @@ impl ClaimState {
         self.state.lock().at(member).releases += 1;
         scopeguard::guard(Arc::clone(self), move |claim| {
             claim.state.lock().at(member).releases -= 1;
-            claim.release_ended.notify_waiters();
+            claim.request_ended.notify_waiters();
         })
     }
 
@@ -369,7 +387,7 @@ impl ClaimState {
 
     pub(super) fn leave_backlog(&self, member: usize) {
         self.state.lock().at(member).is_in_backlog = false;
-        self.release_ended.notify_waiters();
+        self.request_ended.notify_waiters();
     }
 
     /// Returns whether the first release is still in flight on some server, or a server that has
@@ -386,13 +404,18 @@ impl ClaimState {
     /// matter which release succeeds, so the watchdog's release ends the wait if the caller's
     /// runtime is blocked.
     pub(super) async fn released(&self) {
+        self.wait_while(|| self.is_being_released()).await;
+    }
+
+    /// Waits until a condition on the requests in flight no longer holds.
+    async fn wait_while(&self, condition: impl Fn() -> bool) {
         loop {
             // This future receives every notification from now on, even before it is first polled.
-            let release_ended = self.release_ended.notified();
-            if !self.is_being_released() {
+            let request_ended = self.request_ended.notified();
+            if !condition() {
                 return;
             }
-            release_ended.await;
+            request_ended.await;
         }
     }
 

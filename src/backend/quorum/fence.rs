@@ -23,10 +23,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
 use crate::backend::quorum::claim_state::{Vote, state_of};
 use crate::backend::quorum::majority::majority_deadline;
+use crate::backend::quorum::server::QuorumServer;
+use crate::backend::timeout::pause_aware_timeout;
 use crate::backend::{Attempt, Claim, Fences};
 use crate::error::Fault;
 use crate::telemetry::events::{emit_debug, event};
@@ -97,12 +101,8 @@ impl Quorum {
         let mut raising = FanOut::new();
         for server in &self.servers {
             if !agreeing.contains(&server.member) {
-                let server = Arc::clone(server);
-                let claim = Arc::clone(claim);
-                raising.push(server.member, async move {
-                    let is_raised = server.backend.raise(&claim, fences, timeout).await;
-                    server.ensure_counts_for(&claim).and(is_raised)
-                });
+                let request = raise_on(Arc::clone(server), Arc::clone(claim), fences, timeout);
+                raising.push(server.member, request);
             }
         }
         let is_raised = self
@@ -113,6 +113,28 @@ impl Quorum {
         }
         Ok(is_raised)
     }
+}
+
+/// Writes the tokens to one server, once it has replied to the request for its vote.
+///
+/// A server that got the key from its queue would accept the tokens before it votes. The vote would
+/// then find that our value has written the counter, as it does on a duplicate server (S5).
+async fn raise_on(
+    server: Arc<QuorumServer>,
+    claim: Arc<Claim>,
+    fences: Fences,
+    timeout: Duration,
+) -> Result<bool, Fault> {
+    let state = state_of(&claim);
+    let voted = pause_aware_timeout(Instant::now() + timeout, state.vote_finished(server.member));
+    if voted.await.is_none() {
+        return Err(Fault::no_reply(&server.backend.server(), "no vote in time"));
+    }
+    if state.has_ended() {
+        return Ok(false);
+    }
+    let is_raised = server.backend.raise(&claim, fences, timeout).await;
+    server.ensure_counts_for(&claim).and(is_raised)
 }
 
 fn report_write_back(claim: Arc<Claim>, fence: u64) {

@@ -1,5 +1,7 @@
 //! Asks each server of a quorum to grant a lock, and counts the resulting *votes*.
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,7 +135,7 @@ impl Quorum {
     ) -> Result<Round, Fault> {
         let state = state_of(claim);
         let mut requests = self.begin_attempts(claim, fences, timeout);
-        let ballot = self
+        let mut ballot = self
             .count_votes(state, &mut requests, yields, stragglers, timeout)
             .await;
         if ballot.replies() < self.majority {
@@ -153,9 +155,14 @@ impl Quorum {
                 can_win: ballot.expected_votes(self.majority, yields) >= self.majority,
             });
         }
-        let attempt = self
-            .agree_on_token(claim, &ballot.votes, &ballot.new_voters, fences, timeout)
-            .await;
+        let agreeing =
+            self.agree_on_token(claim, &ballot.votes, &ballot.new_voters, fences, timeout);
+        let attempt = tokio::select! {
+            biased;
+            attempt = agreeing => attempt,
+            // A write-back may be waiting for one of these replies (S5).
+            never = read_late_votes(&mut requests, &mut ballot.to_repair) => match never {},
+        };
         if let Ok(Attempt::Granted { .. }) = attempt {
             self.repair_all(
                 claim,
@@ -224,7 +231,9 @@ impl Quorum {
                 server.timed(request).await
             });
             let state = Arc::clone(state);
+            let voting = state.voting(member);
             requests.push(member, async move {
+                let _voting = voting;
                 let reply = attempt.await;
                 match reply {
                     Some(Ok(Attempt::Granted { fences, deadline })) => state.set_vote(Vote {
@@ -290,6 +299,20 @@ impl Quorum {
         }
         ballot
     }
+}
+
+/// Reads the replies that arrive after a majority has voted, and adds the servers that need a repair
+/// to `to_repair`. Never returns.
+async fn read_late_votes(
+    requests: &mut FanOut<VoteReply>,
+    to_repair: &mut Vec<usize>,
+) -> Infallible {
+    while let Some((member, reply)) = requests.next().await {
+        if needs_repair(&reply) {
+            to_repair.push(member);
+        }
+    }
+    pending().await
 }
 
 /// The error for a request for a vote that may have found the key of its own claim's repair.

@@ -1,11 +1,12 @@
 //! Quorum membership: changing the server list, one server under two names, and replicas.
 
 use std::error::Error as _;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redlease::{Error, LockGuard, Locker, blocking};
 use testkit::{DEADLINE, Mode, Proxy, Server, Servers, eventually, unique_key};
 
+use crate::common::lua::text;
 use crate::common::waiters::until_queued;
 
 /// Long enough that nothing expires during a test.
@@ -117,12 +118,9 @@ async fn p2_an_aliased_server_counts_once_in_renewals_without_the_info_permissio
 #[tokio::test]
 async fn p2_an_aliased_server_counts_once_for_a_waiter_without_the_info_permission() {
     let servers = Servers::start(3);
-    let [aliased, other] = [&servers.0[0], &servers.0[1]];
+    let aliased = &servers.0[0];
     let () = aliased.command(&["ACL", "SETUSER", "default", "-info"]);
-    // The queue is on the first server in order of name.
-    let mut links = [aliased.port; 3].map(Proxy::in_front_of);
-    links.sort_by_key(Proxy::server);
-    links[1].redirect_to(other.port);
+    let links = links_in_name_order(&servers, [0, 1, 0]);
     let locker = connect_with_long_timeout(links.iter().map(Proxy::url)).await;
     let lock = locker.mutex(unique_key()).ttl(TTL);
 
@@ -139,6 +137,86 @@ async fn p2_an_aliased_server_counts_once_for_a_waiter_without_the_info_permissi
     });
     let guard = guard.unwrap();
     links[0].pass();
+
+    links[1].refuse();
+    // The second name counts until the reply to its vote has been read.
+    let renewing = async { while guard.renew().await.is_ok() {} };
+    let failed = tokio::time::timeout(DEADLINE, renewing).await;
+    failed.expect("renewing should fail when only one of three servers can be reached");
+}
+
+/// Puts a server's fencing counter ahead of the clock, so that its token has to be written back to
+/// the other servers.
+fn force_write_back(server: &Server, key: &str) {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    let ahead = (now + TTL).as_micros().to_string();
+    let () = server.command(&["SET", &format!("{{{key}}}:fence"), &ahead]);
+}
+
+/// Hands a lock to a waiter that reaches its servers through `links`. The first link leads to the
+/// queue's server, which needs a second round trip for the vote, but not for the write-back. The
+/// server `ahead` grants the largest token.
+async fn hand_over_with_a_late_vote(
+    servers: &Servers,
+    links: &[Proxy],
+    ahead: &Server,
+) -> LockGuard {
+    let queue_server = &servers.0[0];
+    let locker = connect_with_long_timeout(links.iter().map(Proxy::url)).await;
+    let lock = locker.mutex(unique_key()).ttl(TTL);
+    let holder = connect_with_long_timeout(servers.urls()).await;
+    let held = holder.mutex(lock.key()).ttl(TTL).lock().await.unwrap();
+    eventually("every server has the key", || {
+        servers.with_key(lock.key()) == 3
+    })
+    .await;
+    let (guard, ()) = tokio::join!(lock.lock(), async {
+        until_queued(queue_server, lock.key(), 1).await;
+        let delay = Mode::Delay(Duration::from_millis(60));
+        links[0].set(delay, delay);
+        let () = queue_server.command(&["SCRIPT", "FLUSH"]);
+        let _: String = queue_server.command(&["SCRIPT", "LOAD", &text("raise")]);
+        force_write_back(ahead, lock.key());
+        held.unlock().await.unwrap();
+    });
+    guard.unwrap()
+}
+
+/// Returns links to the servers at `indices`, in order of name, so that the first has the queue.
+fn links_in_name_order(servers: &Servers, indices: [usize; 3]) -> [Proxy; 3] {
+    let mut links = [servers.0[0].port; 3].map(Proxy::in_front_of);
+    links.sort_by_key(Proxy::server);
+    for (link, index) in links.iter().zip(indices) {
+        link.redirect_to(servers.0[index].port);
+    }
+    links
+}
+
+#[tokio::test]
+async fn p2_a_write_back_does_not_make_a_slow_server_look_like_a_duplicate() {
+    let servers = Servers::start(3);
+    let links = links_in_name_order(&servers, [0, 1, 2]);
+    let guard = hand_over_with_a_late_vote(&servers, &links, &servers.0[1]).await;
+    let counter = format!("{{{}}}:fence", guard.key());
+    eventually("the slow server has the token", || {
+        servers.0[0].get(&counter).unwrap().parse::<u64>().unwrap() >= guard.fencing_token()
+    })
+    .await;
+
+    links[2].refuse();
+    // The first renewals give the reply to the vote time to arrive.
+    for _ in 0..3 {
+        let renewed = guard.renew().await;
+        renewed.expect("two of three servers must be enough to renew the lock");
+    }
+}
+
+#[tokio::test]
+async fn p2_an_aliased_server_counts_once_after_a_write_back_without_the_info_permission() {
+    let servers = Servers::start(3);
+    let () = servers.0[0].command(&["ACL", "SETUSER", "default", "-info"]);
+    let links = links_in_name_order(&servers, [0, 1, 0]);
+    let guard = hand_over_with_a_late_vote(&servers, &links, &servers.0[1]).await;
 
     links[1].refuse();
     // The second name counts until the reply to its vote has been read.

@@ -43,3 +43,36 @@ async fn a_write_back_is_logged_only_if_the_servers_granted_different_tokens() {
     f.granted("b").await;
     assert_eq!(reports.load(Ordering::SeqCst), 1);
 }
+
+/// Returns a fixture whose first two members grant different tokens, and whose third votes late.
+async fn with_a_write_back_and_a_late_vote(lag: Duration) -> Fixture {
+    let f = Fixture::new(3);
+    let (other, fences) = (f.claim("other"), Fences { first: 0, count: 9 });
+    let memory = &f.stores[0].memory;
+    memory.acquire(&other, fences, TIMEOUT).await.unwrap();
+    let release = memory.release(slice::from_ref(&other), TIMEOUT);
+    release.only().await.unwrap();
+    f.stores[2].next([InjectedFault::Lag(lag)]);
+    f
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_gets_the_write_back_only_after_it_has_voted() {
+    let f = with_a_write_back_and_a_late_vote(TIMEOUT / 2).await;
+    let start = Instant::now();
+    let _claim = f.granted("a").await;
+    assert_eq!(start.elapsed(), Duration::ZERO);
+    assert_eq!(f.stores[2].calls("raise"), 0);
+    tokio::time::sleep(TIMEOUT).await;
+    assert_eq!(f.stores[2].calls("raise"), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_voter_replaces_a_member_that_fails_during_the_write_back() {
+    let f = with_a_write_back_and_a_late_vote(TIMEOUT / 2).await;
+    f.stores[1].next([InjectedFault::YieldOnce]);
+    f.stores[1].always(Some(InjectedFault::Hang));
+    let start = Instant::now();
+    let _claim = f.granted("a").await;
+    assert!(start.elapsed() < TIMEOUT);
+}
