@@ -571,7 +571,9 @@ impl LockGuard {
     ///
     /// Returns [`Error::Unavailable`] or [`Error::Refused`] if Redis did not send a usable reply.
     /// In that case, the lock may or may not have been released. The watchdog keeps retrying in the
-    /// background, and at worst the key expires after its TTL.
+    /// background, and at worst the key expires after its TTL. On a quorum, a failed server can
+    /// delay the call by one [`command_timeout`](crate::Builder::command_timeout), but causes no
+    /// error if a majority is without the key and none of those servers had lost it.
     ///
     /// # Panics
     ///

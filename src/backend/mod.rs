@@ -268,7 +268,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         Box::pin(async move {
             let release = self.release(slice::from_ref(claim), timeout);
             Ok(match release.only().await? {
-                Freed::Freed => KeepReply::PassedOn,
+                Freed::Freed | Freed::Unverified => KeepReply::PassedOn,
                 Freed::NotOurs => KeepReply::NotOurs,
             })
         })

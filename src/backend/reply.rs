@@ -151,9 +151,13 @@ pub(crate) enum LeaseStatus {
 
 /// The reply to a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::enum_variant_names, reason = "named after the usual reply")]
 pub(crate) enum Freed {
     Freed,
     NotOurs,
+    /// The lock is free now, and nothing suggests that it was lost, but a server that could confirm
+    /// this has failed. Only a quorum gives this reply.
+    Unverified,
 }
 
 /// The message that tells a waiter that a release has granted it the lock.

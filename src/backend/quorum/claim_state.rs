@@ -106,6 +106,8 @@ struct MemberState {
     vote: Option<Vote>,
     /// Whether the server has confirmed setting the key, and has not answered a release since.
     has_key: bool,
+    /// Whether a release did not find the key, although the server had confirmed it.
+    has_lost_key: bool,
     /// Whether a repair has been started on the server (S5).
     has_repair_begun: bool,
     /// Whether a failed release is in the server's [`Backlog`](super::backlog::Backlog).
@@ -236,6 +238,11 @@ impl ClaimState {
     /// Returns whether the server has confirmed the key, and has not answered a release since.
     pub(super) fn has_key(&self, member: usize) -> bool {
         self.state.lock().at(member).has_key
+    }
+
+    /// Returns whether a release did not find the key on a server that had confirmed it.
+    pub(super) fn has_lost_a_key(&self) -> bool {
+        self.state.lock().members.iter().any(|at| at.has_lost_key)
     }
 
     /// Returns the vote from the server whose queue is in use. The claim keeps this vote until its
@@ -429,6 +436,7 @@ impl ClaimState {
     ) -> Result<Freed, Fault> {
         let mut state = self.state.lock();
         let at = state.at(member);
+        at.has_lost_key |= at.has_key && matches!(reply, Ok(Freed::NotOurs));
         at.has_key &= reply.is_err();
         let freed = at.released.get_or_insert(Freed::NotOurs);
         if reply? == Freed::Freed {

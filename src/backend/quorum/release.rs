@@ -14,6 +14,10 @@ use crate::types::kind::Kind;
 impl Quorum {
     /// Releases the claim on all servers. Returns `Freed` if a majority had the key, and `NotOurs`
     /// if a majority did not or if the claim was never granted.
+    ///
+    /// If that depends on servers that have failed, it returns `Unverified`, provided that a
+    /// majority is now without the key and no server has lost it. Retrying would only delay the
+    /// caller, and the failed releases stay in their [backlogs](super::backlog).
     pub(super) async fn release_one(
         &self,
         claim: &Arc<Claim>,
@@ -28,13 +32,30 @@ impl Quorum {
                 releasing.push(server.member, server.release(claim, timeout));
             }
         }
-        let is_ours = |_, freed| was_granted && freed == Freed::Freed;
+        let mut without_key = self.servers.len() - releasing.outstanding();
+        let counts = |member| usize::from(!state.is_duplicate(member));
+        let is_ours = |member, freed| {
+            without_key += counts(member);
+            was_granted && freed == Freed::Freed
+        };
         let was_ours = self.majority_of(&mut releasing, is_ours).await;
+        if was_ours.is_err() {
+            // The remaining replies cannot show whose lock it was, but they can show that it is
+            // free.
+            while without_key + releasing.outstanding() >= self.majority
+                && let Some((member, reply)) = releasing.next().await
+            {
+                without_key += reply.map_or(0, |_| counts(member));
+            }
+        }
         releasing.finish_in_background();
-        if was_ours? {
-            Ok(Freed::Freed)
-        } else {
-            Ok(Freed::NotOurs)
+        match was_ours {
+            Ok(true) => Ok(Freed::Freed),
+            Ok(false) => Ok(Freed::NotOurs),
+            Err(_) if without_key >= self.majority && !state.has_lost_a_key() => {
+                Ok(Freed::Unverified)
+            }
+            Err(fault) => Err(fault),
         }
     }
 

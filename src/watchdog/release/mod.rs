@@ -72,6 +72,8 @@ pub(super) struct Release {
     attempt: ReleaseAttempt,
     /// The first claim whose key turned out not to be ours, and the attempt that discovered it.
     not_ours: Option<(Arc<Claim>, ReleaseAttempt)>,
+    /// Whether the store has freed a key without being able to tell whether it was still ours.
+    is_unverified: bool,
     /// A loss to report at the very end. A subscriber may block, so it must not be called before
     /// the steps that other tasks are waiting for (D3).
     loss_to_report: Option<LeaseRef>,
@@ -96,6 +98,7 @@ impl Release {
             pending,
             attempt: ReleaseAttempt::First,
             not_ours: None,
+            is_unverified: false,
             loss_to_report: None,
         }
     }
@@ -148,6 +151,7 @@ impl Release {
             pending,
             attempt,
             not_ours,
+            is_unverified,
             ..
         } = self;
         let claims = pending.iter().map(|release| Arc::clone(&release.claim));
@@ -169,6 +173,7 @@ impl Release {
                     core.after_release(&release.claim, *requester, sent);
                     release.finish(&core.table);
                     on_reply();
+                    *is_unverified |= freed == Freed::Unverified;
                     if freed == Freed::NotOurs && not_ours.is_none() {
                         *not_ours = Some((Arc::clone(&release.claim), *attempt));
                     }

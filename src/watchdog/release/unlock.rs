@@ -65,6 +65,9 @@ impl Release {
                 return Err(fault.into_error(Some(self.pending[0].claim.key.name())));
             }
         }
+        if self.is_unverified && lease.was_lost() {
+            lease.ensure_held()?;
+        }
         let Some((claim, attempt)) = self.not_ours.take() else {
             return Ok(());
         };

@@ -2,6 +2,7 @@
 
 mod members;
 mod repair;
+mod unlocking;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -5,6 +5,7 @@ mod fence;
 mod holder;
 mod member;
 mod nomination;
+mod release;
 mod renew;
 mod split_vote;
 
