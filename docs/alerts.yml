@@ -79,3 +79,15 @@ groups:
             The holder may be hanging, or the lock may be overloaded. The still_waiting and waiting_for_own_lock
             events name the lock, and Locker::list shows who holds it. Short waits add up, so a host that keeps
             losing a brief try_lock_for also raises this alert, without those events. Use try_lock or a campaign there.
+
+      - alert: RedleaseServerFailing
+        expr: increase(redlease_server_failures_total[2m]) > 0
+        # The expression holds for 2m after the last failure, so an outage of under 3m stays silent.
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot use {{ $labels.server }}"
+          description: >-
+            A quorum server or a sentinel keeps failing, so locks may not survive another failure. The server_failing
+            event has the cause. Do not restart the other servers until this one has recovered.

@@ -621,6 +621,12 @@ impl Fault {
         self.cause.downcast_ref().is_some_and(is_reply)
     }
 
+    /// Returns `true` if the server has neither replied nor reported an error.
+    pub(crate) fn is_timeout(&self) -> bool {
+        let error = self.cause.downcast_ref::<io::Error>();
+        error.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut)
+    }
+
     /// Returns `true` if the request ran, but too few replicas confirmed it (P14).
     pub(crate) fn is_unconfirmed(&self) -> bool {
         self.cause.is::<TooFewReplicas>()

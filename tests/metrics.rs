@@ -5,7 +5,7 @@
 mod common;
 
 use std::sync::LazyLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
@@ -47,6 +47,17 @@ async fn until_increased(name: &str, before: f64, by: f64) {
     let expected = before + by;
     let what = format!("{name} is {expected}");
     eventually(&what, || metric_value(name) == expected).await;
+}
+
+/// Returns a locker that has series for its servers. It never connects to them.
+fn unconnected_quorum() -> Locker {
+    let urls = [1, 2, 3].map(|port| format!("redis://user:secret@127.0.0.1:{port}/"));
+    Locker::builder().quorum_lazily(urls).unwrap()
+}
+
+/// Returns the name of the series that counts the failures of the server on this port.
+fn server_failures(port: u16) -> String {
+    format!("redlease_server_failures_total{{server=\"127.0.0.1:{port}\"}}")
 }
 
 /// Checks a lock's metrics from the acquire to the release. Both APIs must report the same values.
@@ -214,6 +225,7 @@ async fn each_metric_has_its_documented_type_and_label() {
     renew_and_lose(&server, &locker).await;
     hand_over(&server, &locker).await;
     miss_a_replica(&server).await;
+    let _quorum = unconnected_quorum();
     let text = PROMETHEUS.render();
     let rows = include_str!("../docs/observing.md").lines();
     let mut count = 0;
@@ -346,7 +358,7 @@ async fn every_documented_series_starts_at_zero() {
         labels.collect::<Vec<_>>()
     };
     with_new_recorder(async |metrics| {
-        let _locker = Locker::in_memory();
+        let _locker = unconnected_quorum();
         for row in GUIDE.lines().filter(|row| row.starts_with("| `redlease_")) {
             let cells = row.split('|').map(|cell| cell.trim().trim_matches('`'));
             let cells: Vec<_> = cells.collect();
@@ -357,6 +369,7 @@ async fn every_documented_series_starts_at_zero() {
             };
             let series = match cells[3] {
                 "" => vec![String::new()],
+                "server" => vec![r#"{server="127.0.0.1:1"}"#.to_owned()],
                 label => label_values(label),
             };
             for labels in series {
@@ -366,6 +379,34 @@ async fn every_documented_series_starts_at_zero() {
         }
     })
     .await;
+}
+
+#[tokio::test]
+async fn each_sentinel_has_a_series_from_the_start() {
+    with_new_recorder(async |metrics| {
+        let urls = ["redis://127.0.0.1:1/", "redis://127.0.0.1:2/"];
+        let _locker = Locker::builder().sentinel_lazily(urls, MASTER).unwrap();
+        for port in [1, 2] {
+            assert_eq!(value_in(metrics, &server_failures(port)), Some(0.0));
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_failures_of_a_quorum_server_are_counted_once_they_have_lasted() {
+    let _serial = serial().await;
+    let mut servers = Servers::start(3);
+    let locker = Locker::builder().flush_timeout(Duration::ZERO);
+    let locker = locker.quorum(servers.urls()).await.unwrap();
+    let lock = locker.mutex(unique_key()).renew_every(SECOND);
+    let _guard = lock.lock().await.unwrap();
+    let began = Instant::now();
+    servers.0[0].kill();
+    let failures = |server: &Server| metric_value(&server_failures(server.port));
+    eventually("the failures are counted", || failures(&servers.0[0]) > 0.0).await;
+    assert!(began.elapsed() >= 10 * SECOND);
+    assert_eq!(failures(&servers.0[1]), 0.0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,6 +12,7 @@ pub(crate) mod quorum;
 pub(crate) mod redis;
 pub(crate) mod reply;
 pub(crate) mod retry;
+mod server_health;
 pub(crate) mod timeout;
 mod voting;
 

@@ -3,6 +3,7 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod failing_servers;
 mod prometheus;
 mod scenarios;
 mod service;
@@ -13,13 +14,17 @@ use std::time::{Duration, SystemTime};
 use testkit::{Server, Servers};
 
 use crate::prometheus::Prometheus;
-use crate::scenarios::{Redis, scenarios};
+use crate::scenarios::{Redis, Scenario, scenarios};
 use crate::service::{Service, connect};
 
 /// Cargo runs tests in the package's directory.
 const RULES: &str = "docs/alerts.yml";
 /// How long Prometheus keeps scraping after the workloads end, so that it evaluates a final scrape.
 const SETTLING_TIME: Duration = Duration::from_secs(6);
+
+fn all_scenarios() -> impl Iterator<Item = Scenario> {
+    scenarios().into_iter().chain(failing_servers::scenarios())
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Prometheus: run `.ci/full alerts`"]
@@ -89,7 +94,7 @@ fn each_rule_has_a_scenario_and_is_listed_in_the_guide() {
         .lines()
         .filter_map(|line| line.split_once("- alert: "));
     let names: BTreeSet<_> = names.map(|(_, name)| name).collect();
-    let tested = scenarios().into_iter().filter_map(|it| it.alert);
+    let tested = all_scenarios().filter_map(|it| it.alert);
     assert_eq!(names, tested.collect());
     let guide = include_str!("../../docs/observing.md").lines();
     let rows = guide.filter(|row| row.starts_with("| `Redlease"));

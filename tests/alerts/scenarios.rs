@@ -66,6 +66,11 @@ pub(crate) enum Workload {
     Poll,
     Busy,
     ShutDown,
+    /// Takes a short lock at an interval, from the start of the process.
+    LockRegularly {
+        every: Duration,
+        stop_after: Duration,
+    },
 }
 
 /// What a caller does about a lock that is never released.
@@ -84,7 +89,7 @@ pub(crate) struct Target {
 }
 
 const MUTEX: Target = Target::new("mutex", 1);
-const QUORUM: Target = Target::new("mutex", 3);
+pub(crate) const QUORUM: Target = Target::new("mutex", 3);
 /// A quorum has no shared locks.
 const TARGETS: [Target; 7] = [
     MUTEX,
@@ -156,6 +161,15 @@ impl Scenario {
                 fail_once(locker.mutex(&self.name)).await;
                 None
             }
+            Workload::LockRegularly { every, stop_after } => {
+                tokio::spawn(timeout(stop_after, async move {
+                    loop {
+                        drop(lock.lock().await.unwrap());
+                        sleep(every).await;
+                    }
+                }));
+                None
+            }
             _ => None,
         }
     }
@@ -174,7 +188,10 @@ impl Scenario {
                 guard.lost().cancelled().await;
             }
             Workload::FailOnce => fail_once(lock).await,
-            Workload::Renew | Workload::Idle | Workload::FailAtStart => sleep(RUN).await,
+            Workload::Renew
+            | Workload::Idle
+            | Workload::FailAtStart
+            | Workload::LockRegularly { .. } => sleep(RUN).await,
             Workload::Requests => self.serve_requests(locker).await,
             Workload::Wait(caller) | Workload::WaitForOwn(caller) => {
                 // Other locks keep working, so the process as a whole makes progress.

@@ -11,9 +11,10 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use redlease::Locker;
 use testkit::DEADLINE;
 
+use crate::all_scenarios;
 use crate::common::child::child_process;
 use crate::common::waiters::within;
-use crate::scenarios::{Redis, Scenario, Workload, scenarios};
+use crate::scenarios::{Redis, Scenario, Workload};
 
 const SCENARIO: &str = "REDLEASE_TEST_SCENARIO";
 const URLS: &str = "REDLEASE_TEST_URLS";
@@ -91,7 +92,7 @@ pub(crate) async fn connect(scenario: &Scenario, urls: &[String]) -> Locker {
 #[ignore = "the main function of a child process"]
 async fn child() {
     let name = env::var(SCENARIO).unwrap();
-    let scenario = scenarios().into_iter().find(|it| it.name == name).unwrap();
+    let scenario = all_scenarios().find(|it| it.name == name).unwrap();
     let urls = env::var(URLS).unwrap();
     let urls: Vec<_> = urls.split(' ').map(str::to_owned).collect();
     let early = match scenario.workload {

@@ -8,6 +8,7 @@ mod active_replicas;
 mod control_characters;
 mod denied_acquires;
 mod event_limits;
+mod failing_servers;
 mod fencing_counter;
 mod log_crate;
 mod long_names;

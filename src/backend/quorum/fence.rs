@@ -30,6 +30,7 @@ use crate::backend::quorum::Quorum;
 use crate::backend::quorum::claim_state::{Vote, state_of};
 use crate::backend::quorum::majority::majority_deadline;
 use crate::backend::quorum::server::QuorumServer;
+use crate::backend::server_health::Access;
 use crate::backend::timeout::pause_aware_timeout;
 use crate::backend::{Attempt, Claim, Fences};
 use crate::error::Fault;
@@ -134,6 +135,7 @@ async fn raise_on(
         return Ok(false);
     }
     let is_raised = server.backend.raise(&claim, fences, timeout).await;
+    let is_raised = server.record(Access::Update, is_raised);
     server.ensure_counts_for(&claim).and(is_raised)
 }
 

@@ -10,6 +10,7 @@ use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
 use crate::backend::quorum::majority::{Stragglers, nth_smallest_ttl};
 use crate::backend::reply::WatchReply;
+use crate::backend::server_health::Access;
 use crate::error::Fault;
 use crate::types::holder::{Holder, Holders};
 use crate::types::key::Key;
@@ -50,7 +51,7 @@ impl Quorum {
                 // Measure the reply time, so that a server that has slowed down gets longer next
                 // time.
                 let request = server.backend.holders(&key, Kind::Mutex, 1, timeout);
-                server.timed(request).await
+                server.timed(Access::Read, request).await
             }
         });
         let verdict = self.agree_on_holders(requests, Stragglers::Skip).await?;
@@ -81,10 +82,10 @@ impl Quorum {
         let requests = self.send_to_all(|server| {
             let key = Arc::clone(key);
             async move {
-                server
+                let request = server
                     .backend
-                    .holders(&key, Kind::Mutex, max_waiters, timeout)
-                    .await
+                    .holders(&key, Kind::Mutex, max_waiters, timeout);
+                server.record(Access::Read, request.await)
             }
         });
         self.agree_on_holders(requests, Stragglers::Await).await
@@ -102,7 +103,8 @@ impl Quorum {
         let requests = self.send_to_all(|server| {
             let (key, do_all_track) = (Arc::clone(key), Arc::clone(&do_all_track));
             async move {
-                let reply = server.backend.watch(&key, Kind::Mutex, timeout).await?;
+                let reply = server.backend.watch(&key, Kind::Mutex, timeout).await;
+                let reply = server.record(Access::Read, reply)?;
                 do_all_track.fetch_and(reply.is_tracked, Ordering::Relaxed);
                 Ok(reply.holders)
             }
@@ -163,6 +165,9 @@ impl Quorum {
                     since,
                     ..holder
                 }));
+                // A follower sends nothing else to most servers, so these requests have to run to
+                // their end to show that a server has stopped replying.
+                requests.finish_in_background();
                 return Ok(Verdict::Agreed(found));
             }
             if stragglers == Stragglers::Skip && named.len() == self.majority {

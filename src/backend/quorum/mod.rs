@@ -82,6 +82,7 @@ use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::server::QuorumServer;
 use crate::backend::quorum::waiters::Waiters;
 use crate::backend::reply::WatchReply;
+use crate::backend::server_health::{Access, Report, ServerHealth};
 use crate::backend::{
     Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
     HeartbeatReply, LeaseStatus, Listen, Listing, MAX_LEASES_PER_REQUEST, Replies, Voting,
@@ -147,13 +148,14 @@ impl Quorum {
     async fn connect(&self, watchdog: &Handle, timeout: Duration) -> Result<(), Fault> {
         let mut connecting = self.send_to_all(|server| {
             let _ = server.watchdog.set(watchdog.clone());
+            server.health.on_locker_connecting();
             let watchdog = watchdog.clone();
             async move {
                 let connecting = async {
                     server.backend.connect(&watchdog, timeout).await?;
                     server.backend.ensure_not_replica(timeout).await
                 };
-                server.timed(connecting).await
+                server.timed(Access::Read, connecting).await
             }
         });
         let mut connected = 0;
@@ -166,6 +168,11 @@ impl Quorum {
             }
             if connected >= self.majority {
                 connecting.finish_in_background();
+                let healths = self.servers.iter().map(|server| &server.health);
+                // Log these on this task, because the process may be about to exit.
+                healths
+                    .filter_map(ServerHealth::on_locker_connected)
+                    .for_each(Report::send);
                 return Ok(());
             }
             if faults.len() > self.minority() {

@@ -65,6 +65,7 @@ use tokio::time::{Instant, sleep};
 use crate::backend::quorum::claim_state::{ClaimState, Vote, state_of};
 use crate::backend::quorum::waiters::WaiterEntry;
 use crate::backend::quorum::{ACQUIRE_TTL_DIVISOR, Quorum};
+use crate::backend::server_health::Access;
 use crate::backend::{
     Attempt, Backend, Claim, Fences, HeartbeatReply, LeaseStatus, Listen, PushSupport,
     QueuePosition,
@@ -187,16 +188,14 @@ impl Quorum {
         timeout: Duration,
     ) -> QueueStep {
         let state = state_of(claim);
-        let server = &self.servers[vote.member].backend;
+        let server = &self.servers[vote.member];
         // Do not trust a vote that had already expired (P15). Since then, the server may have voted
         // for another claim, restarted, and granted the key to this claim again from the queue in
         // an old snapshot.
         let latest_deadline = claim.deadline(vote.deadline);
-        match server
-            .renew(slice::from_ref(claim), Listen::No, timeout)
-            .only()
-            .await
-        {
+        let claims = slice::from_ref(claim);
+        let renewal = server.backend.renew(claims, Listen::No, timeout).only();
+        match server.record(Access::Update, renewal.await) {
             Ok(LeaseStatus::Ours {
                 deadline: Some(deadline),
             }) if deadline <= latest_deadline => {
@@ -246,7 +245,8 @@ impl Quorum {
                 let claim = Arc::clone(claim);
                 async move {
                     let request = server.backend.enqueue(&claim, NO_FENCES, timeout);
-                    server.timed(request).await
+                    // Only a claim's first heartbeat has to create anything.
+                    server.timed(Access::Update, request).await
                 }
             };
             let reply = match state.start_set_request(member, heartbeat).await {

@@ -7,6 +7,8 @@ use std::time::Duration;
 use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
 use crate::backend::quorum::majority::majority_deadline;
+use crate::backend::quorum::server::QuorumServer;
+use crate::backend::server_health::Access;
 use crate::backend::{Claim, LeaseStatus, Listen};
 use crate::error::{Fault, LostReason};
 use crate::util::clock::Moment;
@@ -29,6 +31,7 @@ impl Quorum {
             async move {
                 let claims = slice::from_ref(&claim);
                 let status = server.backend.renew(claims, listen, timeout).only().await;
+                let status = server.record(Access::Update, status);
                 server.ensure_counts_for(&claim).and(status)
             }
         });
@@ -73,6 +76,7 @@ impl Quorum {
             async move {
                 let claims = slice::from_ref(&claim);
                 let status = server.backend.check(claims, timeout).only().await;
+                let status = server.record(Access::Read, status);
                 server.ensure_counts_for(&claim).and(status)
             }
         });
@@ -112,7 +116,10 @@ impl Quorum {
     ) -> Result<Statuses, Fault> {
         let mut requests = self.send_to_all(|server| {
             let claims = claims.to_vec();
-            async move { server.backend.renew_many(&claims, timeout).await }
+            async move {
+                let statuses = server.backend.renew_many(&claims, timeout).await;
+                record_statuses(&server, Access::Update, statuses)
+            }
         });
         let statuses = self.collect_statuses(claims, &mut requests).await?;
         let renewed: Vec<_> = claims
@@ -137,7 +144,10 @@ impl Quorum {
     ) -> Result<Statuses, Fault> {
         let mut requests = self.send_to_all(|server| {
             let claims = claims.to_vec();
-            async move { server.backend.check_many(&claims, timeout).await }
+            async move {
+                let statuses = server.backend.check_many(&claims, timeout).await;
+                record_statuses(&server, Access::Read, statuses)
+            }
         });
         let statuses = self.collect_statuses(claims, &mut requests).await?;
         requests.finish_in_background();
@@ -247,6 +257,19 @@ impl Tally {
         } else {
             LostReason::Removed
         }
+    }
+}
+
+/// Records the outcome of a request for several claims in the server's health. A reply that confirms
+/// none of them proves nothing, because the server may have refused it or had nothing to write.
+fn record_statuses(
+    server: &QuorumServer,
+    access: Access,
+    reply: Result<Statuses, Fault>,
+) -> Result<Statuses, Fault> {
+    match reply {
+        Ok(statuses) if !statuses.iter().any(|status| status.is_some_and(is_ours)) => Ok(statuses),
+        reply => server.record(access, reply),
     }
 }
 

@@ -25,6 +25,7 @@ use crate::backend::quorum::Quorum;
 use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::member::Restoration;
 use crate::backend::quorum::server::QuorumServer;
+use crate::backend::server_health::Access;
 use crate::telemetry::events::{emit_debug, event};
 use crate::util::backoff::Backoff;
 
@@ -105,7 +106,8 @@ async fn restore_key(server: Arc<QuorumServer>, claim: Arc<Claim>, timeout: Dura
             async move { backend.restore(&claim, fences, timeout).await }
         };
         state.begin_repair(server.member);
-        match state.start_set_request(server.member, request).await {
+        let reply = state.start_set_request(server.member, request).await;
+        match reply.map(|reply| server.record(Access::Create, reply)) {
             Some(Ok(Restoration::Restored)) => {
                 state.set_repaired(server.member);
                 report_restored(claim, fences.first, server.backend.server());

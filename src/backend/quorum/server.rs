@@ -12,12 +12,13 @@ use tokio::time::{Instant, sleep};
 use crate::backend::quorum::backlog::{Backlog, PendingRelease};
 use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::member::Member;
+use crate::backend::quorum::votes::OvertakenByRepair;
 use crate::backend::redis::pool::distinct_servers::DuplicateServer;
 use crate::backend::retry::BACKGROUND_BACKOFF;
-use crate::backend::{Claim, FollowUpRelease, Freed};
+use crate::backend::server_health::{Access, ServerHealth};
+use crate::backend::{Claim, FollowUpRelease, Freed, InGrace};
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
-use crate::telemetry::throttle::Throttle;
 
 /// How many releases from the backlog to send concurrently while the server is replying.
 const BACKLOG_BATCH_SIZE: usize = 64;
@@ -43,8 +44,7 @@ pub(super) struct QuorumServer {
     backlog: Backlog,
     /// `None` before the first reply.
     usual_reply_time: Mutex<Option<Duration>>,
-    /// Limits the warning that is logged when the server refuses a request permanently.
-    refusal_warning: Throttle,
+    pub(super) health: ServerHealth,
     queue_health: Mutex<QueueHealth>,
 }
 
@@ -61,12 +61,12 @@ struct QueueHealth {
 impl QuorumServer {
     pub(super) fn new(backend: Arc<dyn Member>, member: usize) -> Arc<Self> {
         Arc::new(Self {
+            health: ServerHealth::new(backend.server()),
             backend,
             member,
             watchdog: OnceLock::new(),
             backlog: Backlog::new(member),
             usual_reply_time: Mutex::new(None),
-            refusal_warning: Throttle::once(),
             queue_health: Mutex::default(),
         })
     }
@@ -133,23 +133,42 @@ impl QuorumServer {
         health.paused_until = Some(now + health.pause);
     }
 
-    /// Runs a request and measures its reply time. Also logs the first permanent error, which would
-    /// otherwise go unnoticed as long as the other servers form a majority.
+    /// Runs a request, [records](Self::record) its outcome, and measures its reply time.
     pub(super) async fn timed<T>(
         &self,
+        access: Access,
         request: impl Future<Output = Result<T, Fault>>,
     ) -> Result<T, Fault> {
         let start = Instant::now();
         let reply = request.await;
-        match &reply {
-            Ok(_) => self.record_reply_time(start.elapsed()),
-            Err(fault) if fault.permanent && self.refusal_warning.allows(()) => {
-                // Log from a separate task, because this request may be polled while a mutex is
-                // held (S1). If the `tracing` subscriber blocked here, the watchdog's thread could
-                // get stuck on that mutex (P4).
-                self.spawn(report_refusal(fault.clone()));
+        if reply.is_ok() {
+            self.record_reply_time(start.elapsed());
+        }
+        self.record(access, reply)
+    }
+
+    /// Records the outcome of a request in the server's health, and returns it. A failure would
+    /// otherwise go unnoticed as long as the other servers form a majority.
+    ///
+    /// Events are logged from a separate task, because a request may be polled while a mutex is
+    /// held (S1). If the `tracing` subscriber blocked here, the watchdog's thread could get stuck
+    /// on that mutex (P4).
+    pub(super) fn record<T>(&self, access: Access, reply: Result<T, Fault>) -> Result<T, Fault> {
+        let report = match &reply {
+            Ok(_) => self.health.on_success(access),
+            // Neither of these says anything about the server's health.
+            Err(fault) if InGrace::of(fault).is_some() || fault.cause.is::<OvertakenByRepair>() => {
+                None
             }
-            Err(_) => {}
+            Err(fault) => {
+                if fault.permanent && self.health.allows_refusal_warning() {
+                    self.spawn(report_refusal(fault.clone()));
+                }
+                self.health.on_failure(access, fault)
+            }
+        };
+        if let Some(report) = report {
+            self.spawn(async move { report.send() });
         }
         reply
     }
@@ -171,7 +190,8 @@ impl QuorumServer {
         let releasing = state_of(&claim).releasing(self.member);
         async move {
             let _releasing = releasing;
-            let reply = server.timed(server.send_release(&claim, timeout)).await;
+            let reply = server.send_release(&claim, timeout);
+            let reply = server.timed(Access::Update, reply).await;
             let reply = state_of(&claim).on_release_reply(server.member, reply);
             if let Some(follow_ups) = server.backend.release_in_doubt(&claim) {
                 let claim = Arc::clone(&claim);
@@ -236,6 +256,9 @@ impl QuorumServer {
         while let Some(releases) = self.backlog.take(count) {
             let send = async |release: PendingRelease| {
                 let reply = self.send_release(&release.claim, timeout).await;
+                // A failure is not recorded. These retries can continue for a TTL of a day, and
+                // would keep the alert firing for a locker that is no longer used.
+                let reply = reply.and_then(|freed| self.record(Access::Update, Ok(freed)));
                 let reply = state_of(&release.claim).on_release_reply(self.member, reply);
                 self.must_retry_release(&release.claim, &reply)
                     .then_some(release)

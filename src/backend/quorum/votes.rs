@@ -17,6 +17,7 @@ use crate::backend::quorum::majority::{Stragglers, nth_smallest_ttl};
 use crate::backend::quorum::repair::FIRST_REPAIR_DELAY;
 use crate::backend::quorum::server::QuorumServer;
 use crate::backend::redis::pool::distinct_servers::DuplicateServer;
+use crate::backend::server_health::Access;
 use crate::backend::timeout::pause_aware_timeout;
 use crate::backend::{Attempt, Claim, Fences, InGrace};
 use crate::error::Fault;
@@ -200,7 +201,7 @@ impl Quorum {
                     .backend
                     .release(slice::from_ref(&claim), timeout)
                     .only();
-                if server.timed(release).await.is_ok() {
+                if server.timed(Access::Update, release).await.is_ok() {
                     state_of(&claim).remove_possible_grant(member);
                 } else {
                     state_of(&claim).end();
@@ -228,7 +229,7 @@ impl Quorum {
             let claim = Arc::clone(claim);
             let attempt = state.start_set_request(member, async move {
                 let request = request_vote(&server, &claim, fences, timeout);
-                server.timed(request).await
+                server.timed(Access::Create, request).await
             });
             let state = Arc::clone(state);
             let voting = state.voting(member);
@@ -318,7 +319,7 @@ async fn read_late_votes(
 /// The error for a request for a vote that may have found the key of its own claim's repair.
 #[derive(Debug, thiserror::Error)]
 #[error("a repair reached the server before the request for its vote")]
-struct OvertakenByRepair;
+pub(super) struct OvertakenByRepair;
 
 /// Asks one server for its vote.
 ///

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::failure::Redirection;
 use crate::backend::redis::pool::Connections;
+use crate::backend::redis::pool::endpoint::Endpoint;
 use crate::backend::{BackendFuture, PushListener};
 use crate::error::{Fault, RefusalReason};
 
@@ -127,6 +128,14 @@ impl Router {
         match self {
             Self::One(connections) => Arc::clone(connections).connect(watchdog, deadline).await,
             Self::Cluster(cluster) => cluster.connect(watchdog, deadline).await,
+        }
+    }
+
+    /// Returns the endpoint that chooses the server, or `None` for a cluster, which has several.
+    pub(in crate::backend) fn endpoint(&self) -> Option<&dyn Endpoint> {
+        match self {
+            Self::One(connections) => Some(&*connections.connector.endpoint),
+            Self::Cluster(_) => None,
         }
     }
 

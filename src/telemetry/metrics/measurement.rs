@@ -1,5 +1,6 @@
 //! The occurrences that we record metrics for.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::LostReason;
@@ -9,7 +10,7 @@ use crate::types::kind::Kind;
 pub(crate) const LONG_WAIT: Duration = Duration::from_secs(10);
 
 /// An occurrence that is recorded in the metrics.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 #[cfg_attr(
     not(feature = "metrics"),
     expect(dead_code, reason = "no metrics are recorded")
@@ -46,6 +47,8 @@ pub(crate) enum Measurement {
     Lost(LostReason),
     /// A `WAIT` command returned fewer replicas than required.
     TooFewReplicas,
+    /// A request failed on a quorum server or a sentinel that keeps failing.
+    ServerFailed(Arc<str>),
 }
 
 /// Something that keeps calls from acquiring a lock, and does not happen in a healthy process.

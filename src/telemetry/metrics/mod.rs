@@ -34,3 +34,11 @@ pub(crate) fn register() {
     #[cfg(feature = "metrics")]
     recorder::register();
 }
+
+/// Registers the series for a quorum server or a sentinel.
+pub(crate) fn register_server(server: &str) {
+    #[cfg(feature = "metrics")]
+    recorder::register_server(server);
+    #[cfg(not(feature = "metrics"))]
+    let _ = server;
+}

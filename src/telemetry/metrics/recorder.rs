@@ -28,6 +28,7 @@ const RENEWALS: &str = "redlease_renewals_total";
 const RENEWAL: &str = "redlease_renewal_seconds";
 const LOST: &str = "redlease_lost_total";
 const SHORTFALLS: &str = "redlease_replica_shortfalls_total";
+const SERVER_FAILURES: &str = "redlease_server_failures_total";
 
 thread_local! {
     static FORWARDER: RefCell<Option<Forwarder>> = const { RefCell::new(None) };
@@ -52,6 +53,10 @@ pub(super) fn record(measurement: Measurement) {
 pub(super) fn register() {
     describe();
     catch_panic(create_series);
+}
+
+pub(super) fn register_server(server: &str) {
+    catch_panic(|| counter!(SERVER_FAILURES, "server" => server.to_owned()).increment(0));
 }
 
 /// Creates a series for every label value. Prometheus only sees an increase between two samples,
@@ -120,6 +125,10 @@ fn describe() {
         histogram(RENEWAL, "Round-trip time of renewals");
         counter(LOST, "Leases lost, by reason");
         counter(SHORTFALLS, "Writes confirmed by too few replicas");
+        counter(
+            SERVER_FAILURES,
+            "Failed requests to a quorum server or a sentinel that keeps failing, by server",
+        );
     });
 }
 
@@ -149,6 +158,9 @@ fn emit(measurement: Measurement) {
         Measurement::NotRenewed => counter!(RENEWALS, "outcome" => "unanswered").increment(1),
         Measurement::Lost(reason) => counter!(LOST, reason_label(reason)).increment(1),
         Measurement::TooFewReplicas => counter!(SHORTFALLS).increment(1),
+        Measurement::ServerFailed(server) => {
+            counter!(SERVER_FAILURES, "server" => server.to_string()).increment(1);
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Warnings from the library, and runs that would deadlock on their own lock.
 
-use testkit::Server;
+use testkit::{Server, Servers};
 
 use crate::common::{PROGRAM, ask, end_of, keys_left, run, with_lock};
 use crate::failures::check;
@@ -43,6 +43,20 @@ fn other_warnings_are_shown_on_request() {
             "{stderr}"
         );
     }
+}
+
+#[test]
+fn a_quorum_server_that_is_down_is_only_shown_on_request() {
+    let mut servers = Servers::start(3);
+    servers.0[2].kill();
+    let address = |server: &Server| format!("127.0.0.1:{}", server.port);
+    let addresses: Vec<_> = servers.0.iter().map(address).collect();
+    let url = format!("redis+quorum://{}", addresses.join(","));
+    let stderr_of = |line| end_of(with_lock(&servers.0[0], line).env("REDIS_URL", &url)).stderr;
+    assert_eq!(stderr_of("job -- true"), "");
+    let stderr = stderr_of("-v job -- true");
+    let warning = format!("without one of the listed servers; server={}", addresses[2]);
+    assert_eq!(stderr.matches(&warning).count(), 1, "{stderr}");
 }
 
 #[test]

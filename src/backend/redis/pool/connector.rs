@@ -86,7 +86,7 @@ static LAST_CONNECTION_ID: AtomicU64 = AtomicU64::new(0);
 pub(crate) struct Connector {
     /// The connection settings. The endpoint may override the address.
     info: ConnectionInfo,
-    pub(super) endpoint: Box<dyn Endpoint>,
+    pub(crate) endpoint: Box<dyn Endpoint>,
     /// The server's name, for messages. If the server can change, this is the initial name.
     pub(super) server: Arc<str>,
     pub(crate) listener: Arc<dyn PushListener>,

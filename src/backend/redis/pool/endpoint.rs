@@ -22,6 +22,9 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
         Box::pin(ready(Ok(None)))
     }
 
+    /// Called when the locker has connected, and the server has passed its checks.
+    fn on_locker_connected(&self) {}
+
     /// Called when the named server is unreachable or is not a master.
     fn on_unavailable(&self, _server: &str) {}
 

@@ -21,6 +21,7 @@ use crate::backend::redis::connection::error_class::{
 use crate::backend::redis::connection::server_error::{ServerError, without_arguments};
 use crate::backend::redis::pool::auth::explain_missing_colon;
 use crate::backend::redis::pool::scheme;
+use crate::backend::server_health::{Access, ServerHealth};
 use crate::config::tls::{Handshake, Tls};
 use crate::error::{Fault, RefusalReason};
 
@@ -44,6 +45,10 @@ pub(super) struct Sentinel {
     is_unresponsive: AtomicBool,
     /// Whether the sentinel has ever replied, which proves that its URL has the right scheme.
     was_reached: AtomicBool,
+    /// The outcomes of the queries for the master.
+    pub(super) health: ServerHealth,
+    /// Whether subscribing has failed since the last query.
+    has_failed_subscription: AtomicBool,
 }
 
 /// The address of the master, as reported by one sentinel.
@@ -89,12 +94,15 @@ pub(crate) enum LookupError {
 
 impl Sentinel {
     pub(super) fn new(info: ConnectionInfo, tls: &Arc<Tls>) -> Self {
+        let name: Arc<str> = info.addr().to_string().into();
         Self {
-            name: info.addr().to_string().into(),
+            health: ServerHealth::new(Arc::clone(&name)),
+            name,
             info,
             tls: Arc::clone(tls),
             is_unresponsive: AtomicBool::new(false),
             was_reached: AtomicBool::new(false),
+            has_failed_subscription: AtomicBool::new(false),
         }
     }
 
@@ -108,6 +116,27 @@ impl Sentinel {
 
     pub(super) fn on_reply(&self) {
         self.is_unresponsive.store(false, Ordering::Relaxed);
+    }
+
+    pub(super) fn on_failed_subscription(&self) {
+        self.has_failed_subscription.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the last query or the subscription has failed.
+    pub(super) fn is_suspect(&self) -> bool {
+        self.has_failed_subscription.load(Ordering::Relaxed) || self.health.has_just_failed()
+    }
+
+    /// Records the outcome of a query in the sentinel's health.
+    pub(super) fn record(&self, outcome: Result<(), &LookupError>) {
+        self.has_failed_subscription.store(false, Ordering::Relaxed);
+        let report = match outcome {
+            Ok(()) => self.health.on_success(Access::Read),
+            Err(error) => self.health.on_failure(Access::Read, &error.to_fault(self)),
+        };
+        if let Some(report) = report {
+            report.send();
+        }
     }
 
     /// Opens a pub/sub connection.
@@ -127,6 +156,16 @@ impl Sentinel {
 
     /// Queries the sentinel for the address of the master named `master`.
     pub(super) async fn query_master(
+        &self,
+        master: &str,
+        deadline: Instant,
+    ) -> Result<ReportedMaster, LookupError> {
+        let reply = self.look_up(master, deadline).await;
+        self.record(reply.as_ref().map(drop));
+        reply
+    }
+
+    async fn look_up(
         &self,
         master: &str,
         deadline: Instant,
@@ -241,6 +280,18 @@ impl LookupError {
             Self::Redis(error) => is_permanent_connect_error(error),
             Self::NotReached(fault) => fault.permanent,
             Self::TimedOut => false,
+        }
+    }
+
+    fn to_fault(&self, sentinel: &Sentinel) -> Fault {
+        match self {
+            Self::NotReached(fault) => fault.clone(),
+            Self::TimedOut => Fault::no_reply(&sentinel.name, "no answer in time"),
+            _ => Fault::new(
+                self.is_permanent(),
+                &sentinel.name,
+                io::Error::other(self.to_string()),
+            ),
         }
     }
 

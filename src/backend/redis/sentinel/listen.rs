@@ -1,4 +1,5 @@
-//! Listens for failover notifications from all sentinels. This runs on the watchdog.
+//! Listens for failover notifications from all sentinels, and checks those that seem to have failed.
+//! This runs on the watchdog.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::sentinel::Sentinels;
-use crate::backend::redis::sentinel::client::Sentinel;
+use crate::backend::redis::sentinel::client::{LookupError, Sentinel};
+use crate::backend::timeout::pause_aware_timeout;
 use crate::util::backoff::Backoff;
 
 /// Published by each sentinel when it switches to a new master.
@@ -26,6 +28,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The backoff between attempts to subscribe to a sentinel.
 const FIRST_LISTEN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_LISTEN_PAUSE: Duration = Duration::from_secs(1);
+/// How often to query a sentinel that seems to have failed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait before restarting the listener after a panic.
 const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(1);
 
@@ -46,6 +50,8 @@ async fn listen(sentinels: Arc<Sentinels>) {
     sentinels.first_round_started.wait().await;
     let listeners = sentinels.all.iter();
     let listeners = listeners.map(|sentinel| listen_to(&sentinels, sentinel));
+    let checks = sentinels.all.iter();
+    let checks = checks.map(|sentinel| check_while_suspect(&sentinels, sentinel));
     let query_on_hints = async {
         loop {
             sentinels.hint.notified().await;
@@ -55,7 +61,7 @@ async fn listen(sentinels: Arc<Sentinels>) {
                 .await;
         }
     };
-    tokio::join!(join_all(listeners), query_on_hints);
+    tokio::join!(join_all(listeners), join_all(checks), query_on_hints);
 }
 
 /// Listens to one sentinel, reconnecting whenever the connection fails. Never returns.
@@ -66,6 +72,24 @@ async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
             pauses.reset();
         }
         sleep(pauses.next()).await;
+    }
+}
+
+/// Keeps querying a sentinel whose subscription or last query has failed, so that its health stays
+/// up to date. Never returns.
+///
+/// Rounds are too rare for that. The subscription cannot stand in for them, because it needs
+/// optional permissions, and works even on a sentinel that does not know the master.
+async fn check_while_suspect(sentinels: &Sentinels, sentinel: &Sentinel) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if sentinel.is_suspect() {
+            let deadline = Instant::now() + sentinels.command_timeout.max(CHECK_INTERVAL);
+            let query = sentinel.query_master(&sentinels.master_name, deadline);
+            if pause_aware_timeout(deadline, query).await.is_none() {
+                sentinel.record(Err(&LookupError::TimedOut));
+            }
+        }
     }
 }
 
@@ -86,9 +110,13 @@ async fn listen_once(sentinels: &Sentinels, sentinel: &Sentinel) -> bool {
         }
         Ok::<_, RedisError>(connection.split())
     };
-    let Ok(Ok((mut sink, mut messages))) = timeout(sentinels.command_timeout, subscribe).await
-    else {
-        return false;
+    let (mut sink, mut messages) = match timeout(sentinels.command_timeout, subscribe).await {
+        Ok(Ok(connection)) => connection,
+        Ok(Err(error)) if is_refusal(&error) => return false,
+        Ok(Err(_)) | Err(_) => {
+            sentinel.on_failed_subscription();
+            return false;
+        }
     };
     // A failover may have been announced before we subscribed, so run a round now.
     sentinels.hint.notify_one();

@@ -47,6 +47,7 @@ use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::sentinel::client::{
     LookupError, MasterAddress, OutstandingReplies, ReportedMaster, Sentinel, best,
 };
+use crate::backend::server_health::{Report, ServerHealth};
 use crate::backend::{BackendFuture, PushListener};
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
@@ -367,6 +368,13 @@ impl Endpoint for Arc<Sentinels> {
                 None => self.query_master(deadline).await.map(Some),
             }
         })
+    }
+
+    fn on_locker_connected(&self) {
+        let healths = self.all.iter().map(|sentinel| &sentinel.health);
+        healths
+            .filter_map(ServerHealth::on_locker_connected)
+            .for_each(Report::send);
     }
 
     fn on_unavailable(&self, server: &str) {

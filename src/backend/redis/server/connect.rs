@@ -39,6 +39,9 @@ impl Server {
         self.check_wait(&connection, deadline).await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
             risks.warn(connection.server());
+            if let Some(endpoint) = self.router.endpoint() {
+                endpoint.on_locker_connected();
+            }
         }
         Ok(())
     }
