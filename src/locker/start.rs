@@ -125,7 +125,7 @@ impl Builder {
         let mut members: Vec<Arc<dyn Member>> = Vec::new();
         for url in urls {
             let info = url::parse(url.as_ref(), &parts.settings.certificates)?;
-            let router = parts.router(info, distinct.clone(), Arc::clone(&listener) as _)?;
+            let router = parts.router(info, distinct.endpoint(), Arc::clone(&listener) as _)?;
             let member = parts.server(router, ServerMode::Quorum);
             let name = member.server();
             if members.iter().any(|other| other.server() == name) {

@@ -14,8 +14,10 @@ const FAILING: &str = "event=\"server_failing\"";
 const RECOVERED: &str = "event=\"server_recovered\"";
 const AT_STARTUP: &str = "event=\"connected_without_server\"";
 const REFUSES: &str = "event=\"quorum_server_refuses\"";
+const EVICTION: &str = "event=\"eviction_possible\"";
 
 const MIN_FAILURE_TIME: Duration = Duration::from_secs(10);
+const EVICTING: [&str; 4] = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
 
 #[derive(Clone, Copy, Debug)]
 enum Failure {
@@ -241,6 +243,37 @@ async fn a_refusal_is_reported_again_for_a_new_incident() {
     };
     Workload::ShortLocks.run_during(&[], &locker, test).await;
     assert_eq!(logs::count(&server, REFUSES), 2);
+}
+
+#[tokio::test]
+async fn eviction_is_reported_for_a_server_that_was_down_at_the_start() {
+    let (servers, mut late) = (Servers::start(2), Server::with(&EVICTING));
+    late.kill();
+    let locker = connect(&[servers.urls(), vec![late.url()]].concat()).await;
+    late.restart();
+    let warning = async { drop(until_logged(&address(&late), EVICTION).await) };
+    Workload::ShortLocks.run_during(&[], &locker, warning).await;
+}
+
+#[tokio::test]
+async fn eviction_is_reported_for_a_replaced_server_but_not_for_each_new_connection() {
+    let (servers, replacement) = (Servers::start(3), Server::with(&EVICTING));
+    let link = Proxy::in_front_of(servers.0[2].port);
+    let locker = connect(&[servers.0[0].url(), servers.0[1].url(), link.url()]).await;
+    let until_it_votes = async |server: &Server| {
+        let writes = server.calls("set");
+        eventually("the server votes", || server.calls("set") > writes + 10).await;
+    };
+    let test = async {
+        until_it_votes(&servers.0[2]).await;
+        link.redirect_to(replacement.port);
+        link.cut();
+        until_logged(&link.server(), EVICTION).await;
+        link.cut();
+        until_it_votes(&replacement).await;
+    };
+    Workload::ShortLocks.run_during(&[], &locker, test).await;
+    assert_eq!(logs::count(&link.server(), EVICTION), 1);
 }
 
 #[tokio::test]

@@ -155,7 +155,12 @@ impl QuorumServer {
     /// on that mutex (P4).
     pub(super) fn record<T>(&self, access: Access, reply: Result<T, Fault>) -> Result<T, Fault> {
         let report = match &reply {
-            Ok(_) => self.health.on_success(access),
+            Ok(_) => {
+                if let Some(check) = Arc::clone(&self.backend).due_risk_check() {
+                    self.spawn(check);
+                }
+                self.health.on_success(access)
+            }
             // Neither of these says anything about the server's health.
             Err(fault) if InGrace::of(fault).is_some() || fault.cause.is::<OvertakenByRepair>() => {
                 None

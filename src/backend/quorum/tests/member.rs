@@ -13,6 +13,10 @@ impl Member for Faulty {
         Box::pin(async { Ok(()) })
     }
 
+    fn due_risk_check(self: Arc<Self>) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
     fn raise<'a>(
         &'a self,
         claim: &'a Arc<Claim>,

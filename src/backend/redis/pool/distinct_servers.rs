@@ -2,8 +2,10 @@
 //!
 //! A host name can start pointing to a different server at any time, so every new connection asks
 //! its server for its `run_id`. The connection is rejected if another member of the quorum has a
-//! working connection to the same server.
+//! working connection to the same server. A different `run_id` than last time also shows that the
+//! member's server has been restarted or replaced.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -30,10 +32,29 @@ impl DuplicateServer {
     }
 }
 
-/// The endpoint shared by the members of a quorum. All clones see the same list of connections.
-#[derive(Clone, Default)]
+/// The connections of all members of a quorum.
+#[derive(Default)]
 pub(crate) struct DistinctServers {
     connections: Arc<Mutex<Vec<Admitted>>>,
+}
+
+impl DistinctServers {
+    /// Creates the endpoint for another member.
+    pub(crate) fn endpoint(&self) -> impl Endpoint {
+        MemberEndpoint {
+            connections: Arc::clone(&self.connections),
+            run_id: Mutex::default(),
+            has_new_process: AtomicBool::new(false),
+        }
+    }
+}
+
+struct MemberEndpoint {
+    connections: Arc<Mutex<Vec<Admitted>>>,
+    /// The `run_id` that the member's server reported last.
+    run_id: Mutex<Option<String>>,
+    /// See [`Endpoint::take_process_change`].
+    has_new_process: AtomicBool,
 }
 
 /// A connection that has been accepted into the quorum.
@@ -51,7 +72,7 @@ impl Admitted {
     }
 }
 
-impl Endpoint for DistinctServers {
+impl Endpoint for MemberEndpoint {
     fn admit<'a>(&'a self, connection: &'a Connection, deadline: Instant) -> BackendFuture<'a, ()> {
         Box::pin(async move {
             let Some(run_id) = run_id(connection, deadline).await? else {
@@ -64,10 +85,18 @@ impl Endpoint for DistinctServers {
             if names.any(|name| name != *connection.server()) {
                 return Err(DuplicateServer::fault(connection.server()));
             }
+            let previous = self.run_id.lock().replace(run_id.clone());
+            if previous.is_some_and(|previous| previous != run_id) {
+                self.has_new_process.store(true, Ordering::Relaxed);
+            }
             let health = Arc::downgrade(&connection.health);
             connections.push(Admitted { run_id, health });
             Ok(())
         })
+    }
+
+    fn take_process_change(&self) -> bool {
+        self.has_new_process.swap(false, Ordering::Relaxed)
     }
 }
 

@@ -47,6 +47,11 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
         Box::pin(ready(Ok(())))
     }
 
+    /// Returns `true` if the server is known to have been restarted or replaced since the last call.
+    fn take_process_change(&self) -> bool {
+        false
+    }
+
     /// Returns the current server's name for messages, or the endpoint's own name while no server
     /// is known. Returns `None` if the server never changes.
     fn current_server(&self) -> Option<Arc<str>> {

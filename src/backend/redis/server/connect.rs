@@ -18,6 +18,11 @@ impl Server {
     /// unless they have already passed.
     pub(super) async fn connect(&self, watchdog: &Handle, timeout: Duration) -> Result<(), Fault> {
         let deadline = Instant::now() + timeout;
+        // This also runs if the call is cancelled.
+        scopeguard::defer! {
+            let is_checked = self.is_checked.load(Ordering::Relaxed);
+            self.has_unchecked_risks.store(!is_checked, Ordering::Relaxed);
+        }
         self.router.connect(watchdog, deadline).await?;
         if self.is_checked.load(Ordering::Relaxed) {
             return Ok(());

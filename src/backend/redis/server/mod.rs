@@ -53,6 +53,9 @@ pub(crate) struct Server {
     in_doubt: InDoubtRequests,
     /// Whether the checks at connect time have passed.
     is_checked: AtomicBool,
+    /// Whether a call to `connect` has ended without checking the server's settings. A quorum uses
+    /// such a server anyway.
+    has_unchecked_risks: AtomicBool,
     /// Whether the server is known to require that all of a script's keys are in the same slot.
     has_slots: AtomicBool,
     /// Set at connect time if the slots are spread over several servers behind a single address.
@@ -93,6 +96,7 @@ impl Server {
             missing_pushes: MissingPushes::default(),
             in_doubt: InDoubtRequests::default(),
             is_checked: AtomicBool::new(false),
+            has_unchecked_risks: AtomicBool::new(false),
             spreads_slots: AtomicBool::new(false),
             sharding: OnceLock::new(),
         }

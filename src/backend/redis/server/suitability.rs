@@ -1,6 +1,8 @@
-//! Warns at connect time if a server's settings or clock make locks unsafe.
+//! Warns if a server's settings or clock make locks unsafe. This is checked at connect time, and for
+//! a quorum also when a server joins late or is replaced.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use redis::{InfoDict, Value};
@@ -8,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::is_rejection;
+use crate::backend::redis::pool::endpoint::Endpoint;
 use crate::backend::redis::server::Server;
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
@@ -129,6 +132,25 @@ fn clock_error(
 }
 
 impl Server {
+    /// Returns `true` if the caller should [check the risks](Self::check_risks), because the server
+    /// missed the check at connect time, or has been restarted or replaced since.
+    pub(crate) fn take_due_risk_check(&self) -> bool {
+        let endpoint = self.router.endpoint();
+        let has_changed = endpoint.is_some_and(Endpoint::take_process_change);
+        self.has_unchecked_risks.swap(false, Ordering::Relaxed) || has_changed
+    }
+
+    /// Warns about the server's risks. If it does not reply, the check becomes due again.
+    pub(crate) async fn check_risks(&self, deadline: Instant) {
+        if let Ok(connection) = self.router.any(&self.prefix, deadline).await {
+            let risks = Risks::of(&connection, deadline).await;
+            if !connection.is_broken() && !connection.health.is_unresponsive() {
+                return risks.warn(connection.server());
+            }
+        }
+        self.has_unchecked_risks.store(true, Ordering::Relaxed);
+    }
+
     /// Returns `true` if the server reports that it is a replica. This uses `HELLO`, which needs no
     /// permissions after Redis 6.0.
     pub(crate) async fn is_replica(&self, deadline: Instant) -> Result<bool, Fault> {
