@@ -7,6 +7,7 @@ mod common;
 mod active_replicas;
 mod control_characters;
 mod denied_acquires;
+mod different_masters;
 mod event_limits;
 mod failing_servers;
 mod fencing_counter;

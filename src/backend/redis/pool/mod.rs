@@ -66,6 +66,7 @@ use crate::backend::redis::pool::same_server::CheckPause;
 use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::timeout::pause_aware_timeout;
 use crate::error::Fault;
+use crate::telemetry::throttle::Throttle;
 use crate::util::panic::catch_panic;
 
 /// A connection that received a reply this recently is assumed to work, and is not pinged.
@@ -82,6 +83,8 @@ pub(crate) struct Connections {
     pub(super) server_changes: watch::Sender<()>,
     /// Delays the next check that all connections go to the same server (C6).
     check_pause: Mutex<Option<CheckPause>>,
+    /// Limits the warning that this check has found different masters.
+    different_masters_warning: Throttle,
 }
 
 /// The reason the current runtime has no connection.
@@ -105,6 +108,7 @@ impl Connections {
             by_runtime: Mutex::default(),
             server_changes: watch::Sender::default(),
             check_pause: Mutex::default(),
+            different_masters_warning: Throttle::every(same_server::WARNING_INTERVAL),
         }
     }
 
@@ -121,7 +125,8 @@ impl Connections {
     /// Abandons connections to a server that the endpoint has replaced, even if that server is
     /// still responding (C5).
     pub(crate) fn abandon_old_server(&self) {
-        self.abandon(|connection| !self.connector.is_current(connection));
+        let why = "the server is no longer the master";
+        self.abandon(why, |connection| !self.connector.is_current(connection));
     }
 
     /// Returns when the current failover is expected to finish, or `None` if none is in progress.
@@ -399,15 +404,13 @@ impl Connections {
             .max_by_key(|other| (!other.health.is_unresponsive(), other.health.last_reply()))
     }
 
-    /// Abandons the connections to an old server, even if that server is still responding (C5).
-    fn abandon(&self, is_old: impl Fn(&Connection) -> bool) {
+    /// Abandons the connections to an old server, even if that server is still responding (C5). `why`
+    /// is the error for their requests.
+    fn abandon(&self, why: &'static str, is_old: impl Fn(&Connection) -> bool) {
         for (_, runtime) in self.all() {
             if let Some(old) = runtime.take_if_old(&is_old) {
                 // This wakes the requests in flight, and their wakers may run user code.
-                catch_panic(|| {
-                    old.health
-                        .set_abandoned("the server is no longer the master")
-                });
+                catch_panic(|| old.health.set_abandoned(why));
             }
         }
         catch_panic(|| self.server_changes.send_replace(()));

@@ -6,6 +6,9 @@
 //!
 //! The check runs on the new connection's runtime, which may only exist for a single call. It
 //! therefore has to start early and take few round trips.
+//!
+//! A different master usually means that the address has moved. It can also mean that the address
+//! leads to two unrelated masters, which we cannot tell apart, so the check logs a warning.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,9 +18,11 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::pool::{Connections, role};
+use crate::telemetry::events::{emit, event};
 
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(10 * 60);
+pub(super) const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The backoff after a check has replaced connections. It grows as long as the checks keep doing so.
 ///
@@ -57,7 +62,13 @@ impl Connections {
                 let length = pause.map_or(FIRST_PAUSE, |pause| MAX_PAUSE.min(pause.length * 2));
                 let end = Instant::now() + length;
                 *this.check_pause.lock() = Some(CheckPause { length, end });
-                this.abandon(|other| other.id() != newest.id() && !current.contains(&other.id()));
+                let why = "a newer connection to the same address seems to reach another master";
+                this.abandon(why, |other| {
+                    other.id() != newest.id() && !current.contains(&other.id())
+                });
+                if this.different_masters_warning.allows(()) {
+                    report_different_masters(Arc::clone(newest.server()));
+                }
             }
             Comparison::Unknown => {}
         }
@@ -102,7 +113,8 @@ impl Connections {
         if role.is_err_and(|fault| !fault.permanent) {
             return Comparison::Unknown;
         }
-        compared.retain(|(other, _)| !other.is_broken());
+        // A runtime that shuts down closes its socket just before it marks the connection as broken.
+        compared.retain(|(other, _)| !other.is_broken() && !other.transport.is_shutting_down());
         if !compared.iter().any(|(_, is_same)| *is_same == Some(false)) {
             return Comparison::Unknown;
         }
@@ -110,6 +122,19 @@ impl Connections {
         let current = compared.iter().map(|(other, _)| other.id()).collect();
         Comparison::AnotherMaster { current }
     }
+}
+
+fn report_different_masters(server: Arc<str>) {
+    emit(move || {
+        event!(
+            warn,
+            "different_masters",
+            %server,
+            "two connections to one address seem to reach different masters: this is expected \
+             once after a failover or a switch of the address, but otherwise a lock can have two \
+             holders"
+        );
+    });
 }
 
 /// Returns `true` if publishing to the connection's channel shows which server it goes to. That

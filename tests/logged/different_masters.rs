@@ -1,0 +1,49 @@
+//! One address that leads to more than one master.
+
+use redlease::Locker;
+use testkit::*;
+
+use crate::common::logs;
+
+const WARNING: &str = "event=\"different_masters\"";
+
+/// Locks a key from a new runtime, which has to open a connection of its own. The runtime keeps
+/// running until `until` returns `true`.
+fn lock_on_a_new_runtime(locker: &Locker, until: impl FnMut() -> bool) {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    runtime.enable_all().build().unwrap().block_on(async {
+        let guard = locker.mutex(unique_key()).lock().await.unwrap();
+        eventually("the new connection has been checked", until).await;
+        guard.unlock().await.unwrap();
+    });
+}
+
+#[test]
+fn a_new_connection_to_another_master_logs_a_warning() {
+    logs::capture();
+    let (first, second) = (Server::start(), Server::start());
+    let address = Proxy::in_front_of(first.port);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let locker = runtime.block_on(Locker::connect(address.url())).unwrap();
+
+    address.redirect_to(second.port);
+    lock_on_a_new_runtime(&locker, || logs::count(&address.server(), WARNING) > 0);
+    let warnings = logs::server_lines(&address.server(), WARNING);
+    assert_eq!(warnings.len(), 1);
+    assert!(warnings[0].contains("expected once"), "{warnings:?}");
+}
+
+#[test]
+fn runtimes_that_come_and_go_log_no_warning() {
+    logs::capture();
+    let server = Server::start();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let locker = runtime.block_on(Locker::connect(server.url())).unwrap();
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| (0..50).for_each(|_| lock_on_a_new_runtime(&locker, || true)));
+        }
+    });
+    let address = format!("127.0.0.1:{}", server.port);
+    assert_eq!(logs::server_lines(&address, WARNING), [""; 0]);
+}
