@@ -171,7 +171,10 @@ impl Quorum {
                 return Ok(Verdict::Agreed(found));
             }
             if stragglers == Stragglers::Skip && named.len() == self.majority {
-                deadline = Some(self.straggler_deadline(start, &requests));
+                deadline = self.straggler_deadline(start, &requests);
+                if deadline.is_none() {
+                    break;
+                }
             }
         }
         let silent = requests

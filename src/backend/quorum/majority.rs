@@ -95,8 +95,7 @@ impl Quorum {
     ) -> Result<bool, Fault> {
         let start = Instant::now();
         let is_majority = self.majority_of(requests, &mut is_yes).await?;
-        if is_majority {
-            let deadline = self.straggler_deadline(start, requests);
+        if is_majority && let Some(deadline) = self.straggler_deadline(start, requests) {
             while let Ok(Some((member, reply))) = timeout_at(deadline, requests.next()).await {
                 if let Ok(reply) = reply {
                     is_yes(member, reply);
@@ -109,15 +108,23 @@ impl Quorum {
     /// Returns when to stop waiting for the remaining replies after a majority has replied. `start`
     /// is when the requests were sent. The wait is kept short because a claim without a majority
     /// still has keys that prevent other contenders from winning one.
-    pub(super) fn straggler_deadline<T>(&self, start: Instant, requests: &FanOut<T>) -> Instant {
+    ///
+    /// Returns `None` if no reply is worth waiting for, because the last request to each of the
+    /// remaining servers has failed.
+    pub(super) fn straggler_deadline<T>(
+        &self,
+        start: Instant,
+        requests: &FanOut<T>,
+    ) -> Option<Instant> {
         let slowest_usual = requests
             .servers()
-            .map(|member| self.servers[member].usual_reply_time())
-            .max()
-            .unwrap_or_default();
+            .map(|member| &self.servers[member])
+            .filter(|server| !server.health.has_just_failed())
+            .map(|server| server.usual_reply_time())
+            .max()?;
         let majority_took = start.elapsed();
         let extra = majority_took * STRAGGLER_FACTOR + MIN_STRAGGLER_WAIT;
-        start + (majority_took + extra).max(slowest_usual * USUAL_REPLY_TIME_FACTOR)
+        Some(start + (majority_took + extra).max(slowest_usual * USUAL_REPLY_TIME_FACTOR))
     }
 
     /// Combines the faults of individual servers into one fault for the quorum. It is permanent if

@@ -295,7 +295,10 @@ impl Quorum {
                 break;
             }
             if majority_has_replied && stragglers == Stragglers::Skip {
-                deadline = deadline.min(self.straggler_deadline(start, requests));
+                let Some(straggler_deadline) = self.straggler_deadline(start, requests) else {
+                    break;
+                };
+                deadline = deadline.min(straggler_deadline);
             }
         }
         ballot

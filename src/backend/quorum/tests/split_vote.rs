@@ -16,6 +16,32 @@ async fn is_granted(f: &Fixture, value: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_member_whose_last_request_failed_is_not_waited_for_until_it_replies_again() {
+    let f = Fixture::new(3);
+    let lag = InjectedFault::Lag(Duration::from_millis(100));
+    f.taken_at(1, "other").await;
+    f.stores[2].always(Some(lag));
+    f.quorum.holder(&f.key, TIMEOUT).await.ok();
+    tokio::time::sleep(TIMEOUT).await;
+
+    f.stores[2].always(Some(InjectedFault::Hang));
+    let mut waits = Vec::new();
+    for value in ["before the failure", "after the failure"] {
+        let (claim, start) = (f.claim(value), Instant::now());
+        let attempt = f.acquire(&claim).await.unwrap();
+        assert!(matches!(attempt, Attempt::NotGranted { .. }));
+        waits.push(start.elapsed());
+        f.clean_up_claim(&claim).await;
+    }
+    assert_eq!(waits, [Duration::from_millis(200), Duration::ZERO]);
+
+    // The backlog's release shows that the member is back.
+    f.stores[2].always(Some(lag));
+    tokio::time::sleep(3 * TIMEOUT).await;
+    f.granted("a").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn p13_the_earlier_call_keeps_its_vote_until_the_later_one_yields() {
     let f = Fixture::new(3);
     let [ours, later] = ranked_values();
