@@ -9,5 +9,6 @@ pub mod logs;
 pub mod lua;
 pub mod rules;
 pub mod short_waits;
+pub mod stores;
 pub mod waiters;
 pub mod watching;

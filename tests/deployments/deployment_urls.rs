@@ -11,11 +11,7 @@ use testkit::{
 const PASSWORD: &str = "a,b@c/d#e?f&g%h";
 const ENCODED: &str = "a,b%40c%2Fd%23e%3Ff%26g%25h";
 
-/// Returns the hosts and ports of `urls`, formatted as in a deployment URL.
-pub(crate) fn hosts(urls: &[String]) -> String {
-    let hosts = urls.iter().filter_map(|url| url.split('/').nth(2));
-    hosts.collect::<Vec<_>>().join(",")
-}
+use crate::common::stores::hosts;
 
 /// Returns a builder that tolerates a busy machine.
 fn builder() -> Builder {

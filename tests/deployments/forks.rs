@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use crate::common::child::child_process;
 use crate::common::jobs::{Job, Runner};
+use crate::common::stores::{self, Backend};
 use crate::common::waiters::{poll_pending, within};
-use crate::conformance::stores::{self, Backend};
 use fork::{Fork, fork, waitpid_nohang};
 use futures_util::FutureExt;
 use redlease::{Error, Lock, LockGuard, Locker, LostReason, blocking};

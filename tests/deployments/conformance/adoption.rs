@@ -7,7 +7,7 @@ use redlease::{Error, Holds, Lock, Locker};
 use testkit::{DEADLINE, unique_key};
 use tokio::time::timeout;
 
-use crate::conformance::stores::Backend;
+use crate::common::stores::Backend;
 
 const TTL: Duration = Duration::from_secs(30);
 

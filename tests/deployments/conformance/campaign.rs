@@ -8,9 +8,9 @@ use redlease::{Campaign, Error, LostReason, Term};
 use testkit::{DEADLINE, eventually, unique_key};
 use tokio::time::timeout;
 
+use crate::common::stores::Backend;
 use crate::common::waiters::*;
 use crate::common::watching::*;
-use crate::conformance::stores::Backend;
 
 async fn elected(campaign: &Campaign) -> Term {
     let term = within(DEADLINE, "the campaign is elected", campaign.elected()).await;

@@ -11,7 +11,7 @@ use redlease::{Lock, LockGuard, blocking};
 use testkit::{DEADLINE, unique_key};
 use tokio::time::timeout;
 
-use crate::conformance::stores::Backend;
+use crate::common::stores::Backend;
 
 /// The ways in which a holder can give up a lock.
 #[derive(Clone, Copy, Debug)]

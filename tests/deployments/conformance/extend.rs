@@ -6,9 +6,9 @@ use redlease::{Error, Lock, LostReason};
 use testkit::{DEADLINE, unique_key};
 use tokio::time::sleep;
 
+use crate::common::stores::Backend;
 use crate::common::waiters::*;
 use crate::common::watching::DAY;
-use crate::conformance::stores::Backend;
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 /// Long enough for a loaded machine to get from the grant to the extension.

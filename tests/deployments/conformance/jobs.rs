@@ -4,8 +4,8 @@
 use testkit::{DEADLINE, unique_key};
 
 use crate::common::jobs::{Job, Runner};
+use crate::common::stores::Backend;
 use crate::common::waiters::within;
-use crate::conformance::stores::Backend;
 
 pub async fn p16_a_job_takes_no_step_after_a_forced_release_or_a_close(b: Backend) {
     let mut closed = Vec::new();

@@ -6,8 +6,8 @@ use redlease::{Error, Holders, Holds, Lock, LockInfo, LostReason, blocking};
 use testkit::{DEADLINE, unique_key};
 use tokio::time::{sleep, timeout};
 
+use crate::common::stores::Backend;
 use crate::common::waiters::{TTL, done, wait_for};
-use crate::conformance::stores::Backend;
 
 /// Redis measures in whole milliseconds, using two readings of its clock.
 const SLACK: Duration = Duration::from_millis(100);

@@ -11,7 +11,6 @@ mod listing;
 mod one_holder;
 mod owner;
 mod shared;
-pub mod stores;
 mod wait_limit;
 mod watch;
 
@@ -26,8 +25,8 @@ macro_rules! suite {
         $(#[$attribute])*
         mod $store {
             $(#[tokio::test] async fn $case() {
-                if let Some(mut backend) = crate::conformance::stores::$store().await {
-                    backend.primitive = crate::conformance::stores::Primitive::$primitive;
+                if let Some(mut backend) = crate::common::stores::$store().await {
+                    backend.primitive = crate::common::stores::Primitive::$primitive;
                     crate::conformance::$file::$case(backend).await;
                 }
             })*

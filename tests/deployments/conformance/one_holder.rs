@@ -9,9 +9,9 @@ use testkit::{DEADLINE, eventually, unique_key};
 use tokio::time::timeout;
 
 use crate::common::short_waits::retry_if_unavailable;
+use crate::common::stores::Backend;
 use crate::common::waiters::{assert_leaves_queue, until_one_waits, wait_for, within};
 use crate::common::watching::DAY;
-use crate::conformance::stores::Backend;
 
 pub async fn a_guard_excludes_others_until_its_release(b: Backend) {
     let key = unique_key();

@@ -8,7 +8,7 @@ use redlease::{Error, Lock};
 use testkit::{DEADLINE, unique_key};
 use tokio::time::timeout;
 
-use crate::conformance::stores::Backend;
+use crate::common::stores::Backend;
 
 /// Asserts that every key of the lock is held with this owner label.
 async fn assert_held_by(lock: &Lock, label: &str) {

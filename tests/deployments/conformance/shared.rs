@@ -9,7 +9,7 @@ use testkit::{DEADLINE, unique_key};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::conformance::stores::Backend;
+use crate::common::stores::Backend;
 
 /// Spawns a task that waits for the lock.
 fn wait_for(lock: &Lock) -> JoinHandle<LockGuard> {

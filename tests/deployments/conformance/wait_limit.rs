@@ -8,7 +8,7 @@ use testkit::{DEADLINE, unique_key};
 use tokio::time::timeout;
 
 use crate::common::short_waits::{retry_if_unavailable, retry_if_unavailable_blocking};
-use crate::conformance::stores::Backend;
+use crate::common::stores::Backend;
 
 const LIMIT: Duration = Duration::from_millis(200);
 

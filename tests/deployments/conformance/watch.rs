@@ -8,9 +8,9 @@ use testkit::{DEADLINE, unique_key};
 use tokio::time::timeout;
 
 use crate::common::short_waits::retry_if_unavailable;
+use crate::common::stores::Backend;
 use crate::common::waiters::*;
 use crate::common::watching::*;
-use crate::conformance::stores::Backend;
 
 /// Covers a holder on another locker and on the watch's own, with both `unlock` and drop.
 pub async fn a_watch_reports_each_holder_promptly(b: Backend) {

@@ -1,4 +1,4 @@
-//! The backends that the conformance cases run against.
+//! Starts each kind of store, for the conformance cases and other tests that run on all of them.
 
 use std::any::Any;
 use std::sync::{Arc, Weak};
@@ -11,8 +11,6 @@ use testkit::{
 };
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 use testkit::{Launch, Tls};
-
-use crate::deployment_urls::hosts;
 
 /// Two independent lockers that share a store.
 pub struct Backend {
@@ -218,6 +216,12 @@ pub async fn sentinel_tls() -> Option<Backend> {
 pub async fn memory() -> Option<Backend> {
     let store = InMemory::new();
     Backend::of((), async || Ok(store.locker())).await
+}
+
+/// Returns the hosts and ports of `urls`, formatted as in a deployment URL.
+pub fn hosts(urls: &[String]) -> String {
+    let hosts = urls.iter().filter_map(|url| url.split('/').nth(2));
+    hosts.collect::<Vec<_>>().join(",")
 }
 
 /// Uses a long timeout, because handshakes are slow in a test build.
