@@ -1,8 +1,16 @@
-//! Tests for each kind of deployment: a single server, a quorum, Sentinel, Cluster and the
-//! in-memory store. They also cover TLS, proxies and ACLs.
+//! Tests for each kind of deployment: a single address, a quorum, Sentinel and Cluster. They also
+//! cover TLS, proxies and ACLs.
 
 #[path = "../common/mod.rs"]
 mod common;
+
+/// Chooses the stores on which this program runs the conformance cases.
+macro_rules! choose_stores {
+    (basic: $basic:tt other: { $($tests:item)? }) => { $($tests)? };
+}
+
+#[path = "../conformance/cases/mod.rs"]
+mod conformance;
 
 mod acl;
 mod announced_addresses;
@@ -13,7 +21,6 @@ mod closed_connections;
 mod cluster;
 mod cluster_faults;
 mod cluster_states;
-mod conformance;
 mod demoted_master;
 mod deployment_urls;
 mod descriptor_limit;
@@ -24,7 +31,6 @@ mod forbidden_hello;
 mod forks;
 mod handshakes;
 mod idle_connections;
-mod in_memory;
 mod listing;
 mod manual_failover;
 mod moving_address;

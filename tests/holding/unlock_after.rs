@@ -1,5 +1,5 @@
 //! Tests for `unlock_after`, which leaves the lock taken for a while. The behavior that is common
-//! to every backend and kind of lock is tested in `tests/deployments/conformance/`.
+//! to every backend and kind of lock is tested in `tests/conformance/cases/`.
 
 use std::time::{Duration, Instant};
 

@@ -11,7 +11,7 @@ fn every_test_named_in_claims_md_exists_and_runs() {
     let claims = fs::read_to_string(tests.join("repository/claims.md")).unwrap();
     let code = claims.split('`').skip(1).step_by(2);
     let named = code.filter_map(|word| word.split_once("::"));
-    let suite = fs::read_to_string(tests.join("deployments/conformance/mod.rs")).unwrap();
+    let suite = fs::read_to_string(tests.join("conformance/cases/mod.rs")).unwrap();
     let mut count = 0;
     for (file, name) in named.filter(|(file, _)| *file != "file") {
         // Tests in other workspace members are named by their path from the repository root.

@@ -1,4 +1,8 @@
 //! The conformance suite, which runs the same cases against every backend and every kind of lock.
+//!
+//! Two test programs include this module, and each defines `choose_stores!` to keep its share of the
+//! tests. The basic stores are in `conformance`, which is quick to build and run, and the others are
+//! in `deployments`.
 
 #![allow(unreachable_pub, reason = "the modules of a test")]
 
@@ -14,6 +18,19 @@ mod shared;
 mod wait_limit;
 mod watch;
 
+/// Keeps the tests for a store if they belong to the current program.
+macro_rules! on_store {
+    (tcp $tests:item) => {
+        choose_stores! { basic: { $tests } other: {} }
+    };
+    (memory $tests:item) => {
+        choose_stores! { basic: { $tests } other: {} }
+    };
+    ($store:ident $tests:item) => {
+        choose_stores! { basic: {} other: { $tests } }
+    };
+}
+
 /// Generates a test for each case on each store, for one kind of lock.
 macro_rules! suite {
     ($name:ident: $primitive:ident [$($(#[$attribute:meta])* $store:ident)*] $cases:tt) => {
@@ -22,14 +39,17 @@ macro_rules! suite {
         }
     };
     (@ $primitive:ident $(#[$attribute:meta])* $store:ident { $($file:ident::$case:ident)* }) => {
-        $(#[$attribute])*
-        mod $store {
-            $(#[tokio::test] async fn $case() {
-                if let Some(mut backend) = crate::common::stores::$store().await {
-                    backend.primitive = crate::common::stores::Primitive::$primitive;
-                    crate::conformance::$file::$case(backend).await;
-                }
-            })*
+        on_store! {
+            $store
+            $(#[$attribute])*
+            mod $store {
+                $(#[tokio::test] async fn $case() {
+                    if let Some(mut backend) = crate::common::stores::$store().await {
+                        backend.primitive = crate::common::stores::Primitive::$primitive;
+                        super::super::$file::$case(backend).await;
+                    }
+                })*
+            }
         }
     };
 }

@@ -406,6 +406,7 @@ pub async fn hold_at_least_keeps_the_lock_after_an_early_release(b: Backend) {
     assert!(began.elapsed() + Duration::from_millis(2) >= time);
 }
 
+#[allow(dead_code, reason = "only `deployments` runs this case")]
 pub async fn shared_locks_are_refused_with_a_reason(b: Backend) {
     let key = unique_key();
     for lock in [
