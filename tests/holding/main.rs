@@ -1,4 +1,5 @@
-//! Tests for acquiring, holding, losing and releasing locks on a single server.
+//! Acquiring, holding, extending, listing, losing and releasing locks, mostly on a single server.
+//! This includes what happens when the process pauses, forks, exits or reaches a limit.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -18,13 +19,17 @@ mod connect_timeout;
 mod connection_storms;
 mod connections;
 mod credentials;
+mod descriptor_limit;
 mod dropped_guards;
 mod exclusion;
 mod exit;
+mod extension;
+mod forks;
 mod hold_at_least;
 mod late_requests;
 mod lazy_connect;
 mod lease_loss;
+mod listing;
 mod lost_login;
 mod lost_token;
 mod mixed_operations;
@@ -38,6 +43,7 @@ mod server_faults;
 mod slow_links;
 mod stopped_jobs;
 mod streamed_responses;
+mod thread_limit;
 mod unlock_after;
 mod untrusted_data;
 mod wakers;
