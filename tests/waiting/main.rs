@@ -1,10 +1,12 @@
-//! Contended locks: queues, handover, shared locks and multi-key locks.
+//! Contended locks: queues, handover, shared locks, multi-key locks, campaigns and watches.
 
 #[path = "../common/mod.rs"]
 mod common;
 
+mod campaigns;
 mod cancelled_grants;
 mod delayed_release;
+mod elections;
 mod fixed_ttl;
 mod handover;
 mod kinds;
@@ -19,7 +21,9 @@ mod processes;
 mod pushes;
 mod queue;
 mod readers_writers;
+mod refused_campaigns;
 mod renewal_retries;
 mod shared_crashes;
 mod try_after_drop;
 mod unpolled_waiters;
+mod watching;
