@@ -1,7 +1,13 @@
 //! Basic locking on a quorum of real servers.
 
+mod backlog;
+mod contention;
+mod faults;
+mod fence;
 mod members;
+mod queue;
 mod repair;
+mod split_votes;
 mod unlocking;
 
 use std::sync::{Arc, Mutex};
