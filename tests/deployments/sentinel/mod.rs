@@ -1,12 +1,17 @@
 //! Redis Sentinel: master discovery, and what happens to locks in a failover.
 
+mod back_to_back_failovers;
+mod faults;
+mod manual_failover;
+mod stale;
+
 use std::time::{Duration, Instant};
 
 use redlease::{Error, Locker, LostReason, blocking};
 use testkit::{DEADLINE, MASTER, Sentinels, Server, eventually, report_skip, unique_key};
 use tokio::time::timeout;
 
-use crate::sentinel_faults::{builder, locker_of};
+use crate::sentinel::faults::{builder, locker_of};
 
 /// No renewal is due within [`DEADLINE`], so a guard can only learn of a loss through the failover
 /// notification.

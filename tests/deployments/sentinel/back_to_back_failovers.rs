@@ -11,7 +11,7 @@ use redlease::{Error, Locker, LostReason};
 use testkit::{DEADLINE, Sentinels, eventually, unique_key};
 use tokio::time::{sleep, timeout};
 
-use crate::sentinel_faults::{PROMPTLY, lock, lock_for, locker_of, until_lost, uses_master};
+use crate::sentinel::faults::{PROMPTLY, lock, lock_for, locker_of, until_lost, uses_master};
 
 /// If a failover loses a release, the lock stays taken for this long.
 const SHORT_TTL: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@ use redlease::{Builder, LockGuard, Locker, LostReason};
 use testkit::{DEADLINE, MASTER, Proxy, Sentinels, Server, eventually, unique_key};
 use tokio::time::{sleep, timeout};
 
-use crate::stale_sentinels::sentinel_of;
+use crate::sentinel::stale::sentinel_of;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than any failover takes.
