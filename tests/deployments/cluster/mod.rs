@@ -1,5 +1,10 @@
 //! Redis Cluster: request routing and slot migration.
 
+mod faults;
+mod moving_slots;
+mod replaced;
+mod states;
+
 use std::time::{Duration, Instant};
 
 use redlease::{Error, LockGuard, Locker};
