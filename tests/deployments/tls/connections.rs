@@ -1,7 +1,5 @@
 //! Opening TLS connections: trust stores, server names and session resumption.
 
-#![cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
-
 use std::error::Error as _;
 use std::fs;
 use std::path::Path;

@@ -2,6 +2,12 @@
 
 #![cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 
+mod client_certificates;
+mod connections;
+mod deployments;
+mod pem_files;
+mod recreated_ca;
+
 use std::error::Error as _;
 use std::time::{Duration, Instant};
 

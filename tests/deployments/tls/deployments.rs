@@ -1,7 +1,5 @@
 //! TLS with Redis Cluster and Sentinel.
 
-#![cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
-
 use std::time::Instant;
 
 use certificates::Authority;

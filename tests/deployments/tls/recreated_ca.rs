@@ -1,7 +1,5 @@
 //! A private CA that was recreated under the same name.
 
-#![cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
-
 use certificates::Authority;
 use testkit::{Server, Tls};
 

@@ -1,8 +1,6 @@
 //! PEM files as editors and shells save them: which forms are accepted, and how the others are
 //! reported.
 
-#![cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
-
 use std::error::Error as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};

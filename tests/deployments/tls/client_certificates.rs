@@ -1,7 +1,5 @@
 //! `client_certificate_from`, which fetches the client certificate for each new connection.
 
-#![cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
-
 use std::error::Error as _;
 use std::io;
 use std::sync::Arc;
