@@ -18,7 +18,6 @@ mod closed_connections;
 mod cluster;
 mod demoted_master;
 mod deployment_urls;
-mod forbidden_hello;
 mod handshakes;
 mod idle_connections;
 mod moving_address;

@@ -1,6 +1,8 @@
 //! The ACL rules in the documentation are sufficient and minimal. A missing permission causes an
 //! immediate error or a fallback, and never a lock that cannot be released.
 
+mod forbidden_hello;
+
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
