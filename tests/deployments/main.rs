@@ -14,13 +14,10 @@ mod conformance;
 
 mod acl;
 mod announced_addresses;
-mod closed_connections;
 mod cluster;
+mod connections;
 mod deployment_urls;
-mod handshakes;
-mod idle_connections;
 mod one_address;
-mod out_of_sync_replies;
 mod quorum;
 mod replicas;
 mod restart_grace;

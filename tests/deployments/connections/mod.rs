@@ -1,0 +1,6 @@
+//! Servers, proxies and networks that misbehave on a single connection.
+
+mod closed_connections;
+mod handshakes;
+mod idle_connections;
+mod out_of_sync_replies;
