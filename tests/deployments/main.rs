@@ -13,10 +13,9 @@ macro_rules! choose_stores {
 mod conformance;
 
 mod acl;
-mod announced_addresses;
+mod addresses;
 mod cluster;
 mod connections;
-mod deployment_urls;
 mod one_address;
 mod quorum;
 mod replicas;

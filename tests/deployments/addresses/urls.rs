@@ -7,11 +7,11 @@ use testkit::{
     DEADLINE, Launch, MASTER, SentinelOptions, Sentinels, Server, Servers, report_skip, unique_key,
 };
 
+use crate::common::stores::hosts;
+
 /// Contains every character that has a special meaning in a URL.
 const PASSWORD: &str = "a,b@c/d#e?f&g%h";
 const ENCODED: &str = "a,b%40c%2Fd%23e%3Ff%26g%25h";
-
-use crate::common::stores::hosts;
 
 /// Returns a builder that tolerates a busy machine.
 fn builder() -> Builder {

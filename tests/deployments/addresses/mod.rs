@@ -1,0 +1,4 @@
+//! How a locker finds the servers of a deployment.
+
+mod announced;
+mod urls;
