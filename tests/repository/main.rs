@@ -5,5 +5,4 @@ mod fencing_sql;
 mod layout;
 mod pages;
 mod pictures;
-mod quick_alias;
 mod test_rules;
