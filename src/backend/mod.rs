@@ -3,8 +3,6 @@
 mod claim;
 pub(crate) mod cleanup_plan;
 mod fan_out;
-#[cfg(test)]
-pub(crate) mod faulty;
 mod grouping;
 mod in_grace;
 pub(crate) mod memory;
@@ -13,6 +11,8 @@ pub(crate) mod redis;
 pub(crate) mod reply;
 pub(crate) mod retry;
 mod server_health;
+#[cfg(test)]
+pub(crate) mod tests;
 pub(crate) mod timeout;
 mod voting;
 

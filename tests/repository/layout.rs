@@ -26,7 +26,7 @@ const LAYERS: &[&str] = &[
     "backend/redis/connection/",
     "backend/redis/script/",
     "backend/redis/mod.rs",
-    "backend/faulty.rs",
+    "backend/tests/",
     "backend/memory/",
     "backend/",
     "config/",
@@ -158,7 +158,7 @@ fn last_part(path: &str) -> &str {
 
 fn is_test_file(file: &str) -> bool {
     let mut parts = file.trim_end_matches(".rs").split('/');
-    parts.any(|part| ["tests", "models", "faulty"].contains(&part))
+    parts.any(|part| ["tests", "models"].contains(&part))
 }
 
 /// Returns every path within the crate that `text` uses, either in an import or inline. Ignores

@@ -8,7 +8,7 @@ use std::task::Poll;
 
 use super::*;
 use crate::backend::Backend;
-use crate::backend::faulty::{Faulty, InjectedFault};
+use crate::backend::tests::faulty::{Faulty, InjectedFault};
 use crate::config::tls::Certificates;
 use crate::table::LockTable;
 use crate::types::kind::Kind;

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::backend::faulty::{Faulty, InjectedFault};
+use crate::backend::tests::faulty::{Faulty, InjectedFault};
 use crate::backend::{Attempt, Claim, Fences, Grant, PushListener};
 use crate::config::tls::Certificates;
 use crate::error::Cause;

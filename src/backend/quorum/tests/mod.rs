@@ -13,7 +13,7 @@ use std::slice;
 
 use super::majority::{majority_deadline, nth_smallest_ttl};
 use super::*;
-use crate::backend::faulty::{Faulty, InjectedFault};
+use crate::backend::tests::faulty::{Faulty, InjectedFault};
 use crate::backend::{Grant, PushListener};
 use crate::error::LostReason;
 use crate::util::clock::{Clock, Moment};

@@ -1,0 +1,3 @@
+//! Support for the unit tests of the quorum and of the layers above the backends.
+
+pub(crate) mod faulty;
