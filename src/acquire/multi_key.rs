@@ -32,7 +32,7 @@ use crate::backend::{Claim, Fences, IfTaken, MAX_KEYS_PER_REQUEST, Replies};
 use crate::error::{Error, Fault};
 use crate::table::{Arrival, Entry, GrantedClaim, Group};
 use crate::types::key::Key;
-use crate::types::options::CheckedOptions;
+use crate::types::options::{CheckedOptions, default_renew_every};
 use crate::types::timing::{GROUP_KEEP_ALIVE_EVERY, MAX_GROUP_UNPOLLED_TIME};
 use crate::watchdog::{LockerCore, MultiKeyLock, PipelinedRelease};
 
@@ -97,7 +97,9 @@ pub(crate) async fn acquire_all(
 /// and is never handed over. The remaining options apply to the combined lease.
 fn single_key_options(options: &CheckedOptions) -> CheckedOptions {
     CheckedOptions {
-        renew_every: options.renew_every.or(Some(options.ttl / 3)),
+        renew_every: options
+            .renew_every
+            .or(Some(default_renew_every(options.ttl))),
         handover_for: Duration::ZERO,
         max_hold: None,
         hold_at_least: None,

@@ -27,7 +27,7 @@ use crate::telemetry::throttle::Throttle;
 use crate::types::holder::{Holder, Holders};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
-use crate::types::options::{CheckedOptions, Options, clamp_timeout};
+use crate::types::options::{CheckedOptions, Options, clamp_timeout, default_renew_every};
 use crate::types::value::Owner;
 use crate::util::abbreviate::Abbreviated;
 use crate::util::fork::PerProcess;
@@ -947,7 +947,9 @@ impl fmt::Debug for Lock {
             None => lock.field("key", &self.key()),
         };
         lock.field("ttl", &options.ttl);
-        let interval = options.renew_every.unwrap_or(options.ttl / 3);
+        let interval = options
+            .renew_every
+            .unwrap_or(default_renew_every(options.ttl));
         if options.auto_renew {
             lock.field("renew_every", &interval);
         } else {

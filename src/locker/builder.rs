@@ -8,7 +8,9 @@ use crate::config::provider::Provider;
 use crate::config::tls::Certificates;
 use crate::error::Error;
 use crate::types::kind::Kind;
-use crate::types::options::{COUNTER_TTL, MAX_DURATION, MIN_COUNTER_TTL, MIN_TTL, Options};
+use crate::types::options::{
+    COMMAND_TIMEOUT, COUNTER_TTL, FLUSH_TIMEOUT, MAX_DURATION, MIN_COUNTER_TTL, MIN_TTL, Options,
+};
 use crate::types::value::Owner;
 use crate::watchdog::Settings;
 
@@ -89,8 +91,8 @@ impl Default for Builder {
         let settings = Settings {
             owner: Owner::of_this_process(),
             prefix: String::new(),
-            command_timeout: Duration::from_secs(1),
-            flush_timeout: Duration::from_secs(1),
+            command_timeout: COMMAND_TIMEOUT,
+            flush_timeout: FLUSH_TIMEOUT,
             credentials: None,
             certificates: Certificates::default(),
             address_map: None,

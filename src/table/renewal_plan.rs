@@ -33,7 +33,7 @@ use std::mem;
 use std::time::Duration;
 
 use crate::backend::LeaseRequest;
-use crate::types::options::lease_time;
+use crate::types::options::{default_renew_every, lease_time};
 use crate::util::backoff::jittered;
 use crate::util::clock::Moment;
 
@@ -334,7 +334,7 @@ impl RenewalPlan {
     }
 
     fn retry_after(&self) -> Duration {
-        let every = self.renew_every.unwrap_or(self.ttl / 3);
+        let every = self.renew_every.unwrap_or(default_renew_every(self.ttl));
         (every / RETRIES_PER_RENEWAL).clamp(MIN_RETRY, MAX_RETRY)
     }
 }

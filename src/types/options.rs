@@ -1,4 +1,4 @@
-//! Lock options and their validation.
+//! Lock options and their validation, and the defaults of locks and lockers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +13,10 @@ const MIN_RENEWAL: Duration = Duration::from_millis(1);
 /// far too small to overflow our clock arithmetic.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
+/// The default timeout for a single Redis command.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
+/// The default time for which dropping the last handle to a locker waits for pending releases.
+pub(crate) const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The default time for which a fencing counter is kept after its last use.
 pub(crate) const COUNTER_TTL: Duration = Duration::from_secs(60 * 60);
 /// The minimum TTL of a fencing counter. It must allow for two clients whose clocks are each off by
@@ -36,6 +40,12 @@ pub(crate) fn margin(ttl: Duration) -> Duration {
 /// renewal can ask for less than the margin, and then adds nothing to the lease.
 pub(crate) fn lease_time(ttl: Duration) -> Duration {
     ttl.saturating_sub(margin(ttl))
+}
+
+/// Returns the default for `renew_every`. A lease then survives an outage of about two thirds of its
+/// TTL.
+pub(crate) fn default_renew_every(ttl: Duration) -> Duration {
+    ttl / 3
 }
 
 /// Lock options that have not been validated yet. Also used for a locker's defaults.
@@ -127,7 +137,7 @@ impl Options {
                 "ttl is {ttl:?}, but must be at most the restart_grace of {grace:?}"
             ));
         }
-        let renew_every = self.renew_every.unwrap_or(ttl / 3);
+        let renew_every = self.renew_every.unwrap_or(default_renew_every(ttl));
         if renew_every < MIN_RENEWAL {
             return refuse(format!("renew_every must be at least {MIN_RENEWAL:?}"));
         }
