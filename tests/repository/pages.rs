@@ -303,6 +303,8 @@ fn the_guide_lists_the_options_of_a_lock_with_their_defaults() {
         let (shown, value) = match default.strip_prefix("ttl/") {
             Some(part) => (&lock, format!("{:?}", ttl / part.parse().unwrap())),
             None if default == "none" => (&builder, "None".to_owned()),
+            // This is how a zero `Duration` is printed.
+            None if default == "0 s" => (&builder, "0ns".to_owned()),
             None => (&builder, default.replace([' ', '`'], "")),
         };
         let field = format!(" {name}: {value},");
