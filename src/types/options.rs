@@ -178,9 +178,24 @@ impl CheckedOptions {
     /// Returns `true` if a lease with these options can be handed over, unchanged, to a holder that
     /// uses `other`.
     pub(crate) fn shares_lease_with(&self, other: &Self) -> bool {
-        self.kind == other.kind
-            && self.ttl == other.ttl
-            && self.renew_every == other.renew_every
+        // Every field is listed, so that a new option does not compile until it is considered here.
+        let Self {
+            kind,
+            ttl,
+            renew_every,
+            // Compared by `label`.
+            owner: _,
+            // Checked by `hands_over`.
+            handover_for: _,
+            hold_at_least: _,
+            // These belong to a holder or to its call, so the next holder brings its own.
+            max_hold: _,
+            outage_limit: _,
+            is_campaign: _,
+        } = self;
+        *kind == other.kind
+            && *ttl == other.ttl
+            && *renew_every == other.renew_every
             // The label is part of the value in Redis, and a handover does not change the value.
             && self.label() == other.label()
             && self.hands_over()
