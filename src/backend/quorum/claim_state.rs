@@ -200,6 +200,16 @@ impl ClaimState {
             .await;
     }
 
+    /// Waits until the claim has a vote, or no request for one is in flight.
+    pub(super) async fn late_vote(&self) {
+        self.wait_while(|| {
+            let members = &self.state.lock().members;
+            members.iter().all(|at| at.vote.is_none())
+                && members.iter().any(|at| at.vote_requests > 0)
+        })
+        .await;
+    }
+
     /// Returns how many servers have been asked for their votes but have not replied.
     pub(super) fn count_unanswered(&self) -> usize {
         let state = self.state.lock();

@@ -171,10 +171,10 @@ impl Quorum {
                 return Ok(Verdict::Agreed(found));
             }
             if stragglers == Stragglers::Skip && named.len() == self.majority {
-                deadline = self.straggler_deadline(start, &requests);
-                if deadline.is_none() {
+                if !self.expects_a_reply(&requests) {
                     break;
                 }
+                deadline = Some(self.straggler_deadline(start, &requests));
             }
         }
         let silent = requests

@@ -26,7 +26,8 @@ const USUAL_REPLY_TIME_FACTOR: u32 = 2;
 pub(super) enum Stragglers {
     /// Wait until their requests time out.
     Await,
-    /// Count them as failed after the [`straggler_deadline`](Quorum::straggler_deadline).
+    /// Count them as failed after the [`straggler_deadline`](Quorum::straggler_deadline), or
+    /// immediately unless the quorum [expects a reply](Quorum::expects_a_reply).
     Skip,
 }
 
@@ -95,7 +96,8 @@ impl Quorum {
     ) -> Result<bool, Fault> {
         let start = Instant::now();
         let is_majority = self.majority_of(requests, &mut is_yes).await?;
-        if is_majority && let Some(deadline) = self.straggler_deadline(start, requests) {
+        if is_majority && self.expects_a_reply(requests) {
+            let deadline = self.straggler_deadline(start, requests);
             while let Ok(Some((member, reply))) = timeout_at(deadline, requests.next()).await {
                 if let Ok(reply) = reply {
                     is_yes(member, reply);
@@ -108,23 +110,22 @@ impl Quorum {
     /// Returns when to stop waiting for the remaining replies after a majority has replied. `start`
     /// is when the requests were sent. The wait is kept short because a claim without a majority
     /// still has keys that prevent other contenders from winning one.
-    ///
-    /// Returns `None` if no reply is worth waiting for, because the last request to each of the
-    /// remaining servers has failed.
-    pub(super) fn straggler_deadline<T>(
-        &self,
-        start: Instant,
-        requests: &FanOut<T>,
-    ) -> Option<Instant> {
+    pub(super) fn straggler_deadline<T>(&self, start: Instant, requests: &FanOut<T>) -> Instant {
         let slowest_usual = requests
             .servers()
-            .map(|member| &self.servers[member])
-            .filter(|server| !server.health.has_just_failed())
-            .map(|server| server.usual_reply_time())
-            .max()?;
+            .map(|member| self.servers[member].usual_reply_time())
+            .max()
+            .unwrap_or_default();
         let majority_took = start.elapsed();
         let extra = majority_took * STRAGGLER_FACTOR + MIN_STRAGGLER_WAIT;
-        Some(start + (majority_took + extra).max(slowest_usual * USUAL_REPLY_TIME_FACTOR))
+        start + (majority_took + extra).max(slowest_usual * USUAL_REPLY_TIME_FACTOR)
+    }
+
+    /// Returns whether any outstanding reply is worth waiting for after a majority has replied.
+    /// That is not the case for a server whose last request has failed.
+    pub(super) fn expects_a_reply<T>(&self, requests: &FanOut<T>) -> bool {
+        let mut members = requests.servers();
+        members.any(|member| !self.servers[member].health.has_just_failed())
     }
 
     /// Combines the faults of individual servers into one fault for the quorum. It is permanent if

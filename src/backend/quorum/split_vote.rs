@@ -18,6 +18,11 @@
 //! take the key again immediately after releasing it. For this reason, the earliest call asks once
 //! per round trip, and the pause keeps the others away until its next request has arrived.
 //!
+//! A round does not wait for a server whose last request has failed, because our votes would block
+//! the others in the meantime. That server may have recovered and voted for us, though, and the
+//! others would then take us for the holder. A call that yields therefore waits for that vote after
+//! it has released the rest, and asks again if it arrives.
+//!
 //! A value without a rank counts as earlier than all others, so it is never waited for. This covers
 //! other libraries and the calls that keep waiting, which do not yield while nominated or once
 //! they hold the lock. A lease that is handed over within a process keeps its value and its rank.
@@ -46,6 +51,7 @@ use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::majority::Stragglers;
 use crate::backend::quorum::nomination::FIRST_ROUND_DELAY;
 use crate::backend::quorum::{ACQUIRE_TTL_DIVISOR, Quorum};
+use crate::backend::timeout::pause_aware_timeout;
 use crate::backend::{Attempt, Claim, Fences};
 use crate::error::Fault;
 use crate::types::value::Rank;
@@ -77,6 +83,7 @@ impl Quorum {
         let start = Instant::now();
         let give_up_at = start + MAX_YIELD_TIME.min(claim.ttl / ACQUIRE_TTL_DIVISOR);
         let mut rounds = 0;
+        let mut late_votes_due = None;
         loop {
             // Later rounds only ask servers that have just replied, and others may have yielded by
             // then.
@@ -89,6 +96,7 @@ impl Quorum {
                 .run_round(claim, fences, yields, stragglers, timeout)
                 .await?;
             rounds += 1;
+            late_votes_due = late_votes_due.or(round.late_votes_due);
             if let Attempt::Granted { .. } = round.attempt {
                 return Ok(round.attempt);
             }
@@ -110,6 +118,9 @@ impl Quorum {
             }
             let round_took = began.elapsed();
             self.release_votes(claim, timeout).await;
+            if let Some(due) = late_votes_due.take().filter(|_| round.is_split) {
+                pause_aware_timeout(due, state.late_vote()).await;
+            }
             // A vote that arrived after the round ended may have made us look like the holder to
             // the others, who then gave up. In that case, the lock is still free.
             let has_late_vote = round.is_split && !state.votes().is_empty();

@@ -40,6 +40,9 @@ pub(super) struct Round {
     /// Whether the claim will have a majority once the contenders that yield to it have released
     /// their votes.
     pub(super) can_win: bool,
+    /// If the round did not wait for servers that had failed, the time by which their votes will
+    /// arrive if they have recovered.
+    pub(super) late_votes_due: Option<Instant>,
 }
 
 /// The replies of one round.
@@ -53,6 +56,8 @@ struct Ballot {
     faults: Vec<Fault>,
     /// The servers to repair if the claim gets a majority.
     to_repair: Vec<usize>,
+    /// See [`Round::late_votes_due`].
+    late_votes_due: Option<Instant>,
 }
 
 impl Ballot {
@@ -154,6 +159,7 @@ impl Quorum {
                 attempt: Attempt::NotGranted { ttl, holder: None },
                 is_split: !ballot.shows_holder(self.majority),
                 can_win: ballot.expected_votes(self.majority, yields) >= self.majority,
+                late_votes_due: ballot.late_votes_due,
             });
         }
         let agreeing =
@@ -180,6 +186,7 @@ impl Quorum {
             attempt: attempt?,
             is_split: false,
             can_win: false,
+            late_votes_due: None,
         })
     }
 
@@ -295,10 +302,11 @@ impl Quorum {
                 break;
             }
             if majority_has_replied && stragglers == Stragglers::Skip {
-                let Some(straggler_deadline) = self.straggler_deadline(start, requests) else {
+                deadline = deadline.min(self.straggler_deadline(start, requests));
+                if !self.expects_a_reply(requests) {
+                    ballot.late_votes_due = Some(deadline);
                     break;
-                };
-                deadline = deadline.min(straggler_deadline);
+                }
             }
         }
         ballot

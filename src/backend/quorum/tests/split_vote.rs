@@ -201,3 +201,27 @@ async fn p13_losing_a_kept_vote_does_not_report_a_free_lock_as_taken() {
     let is_retried = attempt.is_err_and(|fault| !fault.permanent);
     assert!(is_retried, "the call must retry with a new claim");
 }
+
+/// The others may have seen the call on a majority, and given up.
+#[tokio::test(start_paused = true)]
+async fn p13_a_call_releases_its_vote_and_then_waits_for_a_member_that_may_have_recovered() {
+    let f = Fixture::new(3);
+    let lag = Duration::from_millis(100);
+    f.taken_at(1, "other").await;
+    for fault in [InjectedFault::Lag(lag), InjectedFault::Fail] {
+        f.stores[2].always(Some(fault));
+        let _ = f.quorum.holder(&f.key, TIMEOUT).await;
+        tokio::time::sleep(TIMEOUT).await;
+    }
+
+    f.stores[2].always(Some(InjectedFault::Lag(lag)));
+    let claim = f.claim("a");
+    let (attempt, ()) = tokio::join!(
+        f.quorum.try_acquire(&claim, Fences::floor(1), TIMEOUT),
+        async {
+            tokio::time::sleep(lag / 2).await;
+            assert_eq!(f.value_at(0).await, None, "the vote must be released");
+        }
+    );
+    assert!(matches!(attempt, Ok(Attempt::Granted { .. })));
+}
