@@ -106,7 +106,7 @@ struct MemberState {
     vote: Option<Vote>,
     /// Whether the server has confirmed setting the key, and has not answered a release since.
     has_key: bool,
-    /// Whether a release did not find the key, although the server had confirmed it.
+    /// Whether a release or a repair did not find the key, although the server had confirmed it.
     has_lost_key: bool,
     /// Whether a repair has been started on the server (S5).
     has_repair_begun: bool,
@@ -250,9 +250,19 @@ impl ClaimState {
         self.state.lock().at(member).has_key
     }
 
-    /// Returns whether a release did not find the key on a server that had confirmed it.
+    /// Records that a server has refused a repair, so it does not have the key (S3).
+    pub(super) fn on_refused_repair(&self, member: usize) {
+        let mut state = self.state.lock();
+        let at = state.at(member);
+        at.has_lost_key |= at.has_key;
+        drop(state);
+        self.remove_possible_grant(member);
+    }
+
+    /// Returns whether a server that had the key is known to have lost it.
     pub(super) fn has_lost_a_key(&self) -> bool {
-        self.state.lock().members.iter().any(|at| at.has_lost_key)
+        let state = self.state.lock();
+        state.is_revoked || state.members.iter().any(|at| at.has_lost_key)
     }
 
     /// Returns the vote from the server whose queue is in use. The claim keeps this vote until its

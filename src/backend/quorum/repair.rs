@@ -113,9 +113,9 @@ async fn restore_key(server: Arc<QuorumServer>, claim: Arc<Claim>, timeout: Dura
                 report_restored(claim, fences.first, server.backend.server());
                 return;
             }
-            Some(Ok(Restoration::Taken)) => state.remove_possible_grant(server.member),
+            Some(Ok(Restoration::Taken)) => state.on_refused_repair(server.member),
             Some(Ok(Restoration::Revoked)) => {
-                state.remove_possible_grant(server.member);
+                state.on_refused_repair(server.member);
                 state.set_revoked();
                 return;
             }

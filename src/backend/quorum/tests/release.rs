@@ -59,3 +59,17 @@ async fn a_release_fails_if_a_majority_may_still_have_the_key() {
     f.stores[2].always(Some(InjectedFault::Fail));
     assert!(f.quorum.release_one(&claim, TIMEOUT).await.is_err());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_release_fails_if_a_repair_found_a_rival_on_one_member_and_another_is_down() {
+    let f = Fixture::new(3);
+    let claim = granted_without(&f, 0).await;
+    f.stores[2].always(Some(InjectedFault::Fail));
+    f.remove_key_at(0);
+    let renewal = f.quorum.renew_one(&claim, Listen::Yes, TIMEOUT).await;
+    assert!(renewal.is_err());
+    f.taken_at(0, "rival").await;
+    tokio::time::sleep(TIMEOUT).await;
+    assert!(f.stores[0].calls("restore") > 0);
+    assert!(f.quorum.release_one(&claim, TIMEOUT).await.is_err());
+}
