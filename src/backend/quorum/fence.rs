@@ -127,14 +127,16 @@ async fn raise_on(
     timeout: Duration,
 ) -> Result<bool, Fault> {
     let state = state_of(&claim);
-    let voted = pause_aware_timeout(Instant::now() + timeout, state.vote_finished(server.member));
+    let deadline = Instant::now() + timeout;
+    let voted = pause_aware_timeout(deadline, state.vote_finished(server.member));
     if voted.await.is_none() {
         return Err(Fault::no_reply(&server.backend.server(), "no vote in time"));
     }
     if state.has_ended() {
         return Ok(false);
     }
-    let is_raised = server.backend.raise(&claim, fences, timeout).await;
+    let time_left = deadline.saturating_duration_since(Instant::now());
+    let is_raised = server.backend.raise(&claim, fences, time_left).await;
     let is_raised = server.record(Access::Update, is_raised);
     server.ensure_counts_for(&claim).and(is_raised)
 }
