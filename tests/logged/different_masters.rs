@@ -1,5 +1,7 @@
 //! One address that leads to more than one master.
 
+use std::time::Duration;
+
 use redlease::Locker;
 use testkit::*;
 
@@ -46,4 +48,25 @@ fn runtimes_that_come_and_go_log_no_warning() {
     });
     let address = format!("127.0.0.1:{}", server.port);
     assert_eq!(logs::server_lines(&address, WARNING), [""; 0]);
+}
+
+#[test]
+fn a_connection_that_was_closed_while_its_runtime_was_idle_logs_no_warning() {
+    logs::capture();
+    let server = Server::start();
+    let address = Proxy::in_front_of(server.port);
+    let mut idle = tokio::runtime::Builder::new_current_thread();
+    let idle = idle.enable_all().build().unwrap();
+    let locker = idle.block_on(Locker::connect(address.url())).unwrap();
+    let lock = locker.mutex(unique_key()).ttl(DEADLINE);
+    let renewed = lock.renew_every(Duration::from_millis(200));
+    let _guard = idle.block_on(renewed.lock()).unwrap();
+
+    address.cut();
+    let renewals = server.calls("pexpire");
+    // This takes longer than the check of the watchdog's new connection.
+    eventually_blocking("the lease has been renewed ten times", || {
+        server.calls("pexpire") > renewals + 10
+    });
+    assert_eq!(logs::count(&address.server(), WARNING), 0);
 }

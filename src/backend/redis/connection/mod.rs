@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use redis::{Cmd, Value};
+use redis::{Cmd, RedisResult, Value};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -160,6 +160,12 @@ impl Connection {
             Err(fault) if !is_forbidden(&fault) => Err(fault),
             _ => Ok(()),
         }
+    }
+
+    /// Pings over a connection that has been abandoned, on which other requests time out almost
+    /// immediately. This has no timeout, and an error reply counts as a response.
+    pub(super) async fn ping_abandoned(&self) -> RedisResult<Value> {
+        self.transport.send(None, redis::cmd("PING")).await
     }
 
     /// Pings the server, unless this connection has received a reply within `max_idle`.

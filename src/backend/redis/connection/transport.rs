@@ -1,6 +1,5 @@
 //! Passes commands to redis-rs, and spawns tasks on the runtime that drives their connection.
 
-use std::future::pending;
 use std::pin::Pin;
 use std::task::{Context, Waker};
 
@@ -9,7 +8,6 @@ use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisResult, Value};
 use tokio::runtime::Handle;
 use tokio::task::unconstrained;
-use tokio_util::task::AbortOnDropHandle;
 
 /// A connection's stream and the runtime that drives it. Clones share both.
 #[derive(Clone)]
@@ -51,12 +49,6 @@ impl Transport {
         let mut poll = unconstrained(&mut request);
         let _ = Pin::new(&mut poll).poll(&mut Context::from_waker(Waker::noop()));
         request
-    }
-
-    /// Returns `true` if the runtime has started to shut down, after which it cancels new tasks
-    /// immediately.
-    pub(crate) fn is_shutting_down(&self) -> bool {
-        AbortOnDropHandle::new(self.runtime.spawn(pending::<()>())).is_finished()
     }
 
     /// Spawns a task that will run even if the current caller blocks its thread next.

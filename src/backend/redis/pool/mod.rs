@@ -17,8 +17,9 @@
 //! - **C4** Each connection is owned by a task on its runtime, so it is dropped when the runtime
 //!   shuts down. The runtime's entry is removed the next time another runtime adds one.
 //! - **C5** Once we know that the server has been replaced, the old server gets no more requests,
-//!   except for releases that undo requests it might still execute (P10). Requests in flight to it
-//!   are abandoned, because an old master may hang, or may carry on as if nothing had happened.
+//!   except for releases that undo requests it might still execute (P10), and the ping in
+//!   [`same_server`]. Requests in flight to it are abandoned, because an old master may hang, or
+//!   may carry on as if nothing had happened.
 //! - **C6** All connections go to the same server. This needs checking, because a host name can
 //!   move to a new server while a connection to the old one stays open. See [`same_server`].
 //! - **C7** If a master has no replicas, they may have switched to a new master that the host name

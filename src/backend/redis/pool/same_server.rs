@@ -1,8 +1,8 @@
 //! Checks that a new connection goes to the same server as the others (C6).
 //!
 //! The new connection publishes to another connection's channel, and the server reports whether any
-//! client received the message. Nothing is sent on the other connection, because it may go to an
-//! old server that has hung.
+//! client received the message. The result does not depend on the other connection, because it may
+//! go to an old server that has hung.
 //!
 //! The check runs on the new connection's runtime, which may only exist for a single call. It
 //! therefore has to start early and take few round trips.
@@ -13,8 +13,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::{join_all, join3};
-use tokio::time::{Instant, sleep_until};
+use futures_util::future::{join_all, join3, select_ok};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::pool::{Connections, role};
@@ -40,6 +40,8 @@ enum Comparison {
     AnotherMaster {
         /// The IDs of the other connections that are known to go to the new connection's server.
         current: Vec<u64>,
+        /// The connections whose channel has no subscriber on that server.
+        differing: Vec<Arc<Connection>>,
     },
     Unknown,
 }
@@ -58,7 +60,7 @@ impl Connections {
         };
         match this.compare_servers(&newest).await {
             Comparison::SameServer => *this.check_pause.lock() = None,
-            Comparison::AnotherMaster { current } => {
+            Comparison::AnotherMaster { current, differing } => {
                 let length = pause.map_or(FIRST_PAUSE, |pause| MAX_PAUSE.min(pause.length * 2));
                 let end = Instant::now() + length;
                 *this.check_pause.lock() = Some(CheckPause { length, end });
@@ -66,11 +68,19 @@ impl Connections {
                 this.abandon(why, |other| {
                     other.id() != newest.id() && !current.contains(&other.id())
                 });
-                if this.different_masters_warning.allows(()) {
-                    report_different_masters(Arc::clone(newest.server()));
-                }
+                this.warn_if_open(&differing).await;
             }
             Comparison::Unknown => {}
+        }
+    }
+
+    /// Warns about different masters if one of the abandoned connections still replies. Otherwise,
+    /// they may just have been closed while their runtimes were idle, blocked or shutting down.
+    async fn warn_if_open(&self, abandoned: &[Arc<Connection>]) {
+        let pings = abandoned.iter().map(|old| Box::pin(old.ping_abandoned()));
+        let any_reply = timeout(self.connector.options.command_timeout, select_ok(pings));
+        if matches!(any_reply.await, Ok(Ok(_))) && self.different_masters_warning.allows(()) {
+            report_different_masters(Arc::clone(abandoned[0].server()));
         }
     }
 
@@ -113,14 +123,15 @@ impl Connections {
         if role.is_err_and(|fault| !fault.permanent) {
             return Comparison::Unknown;
         }
-        // A runtime that shuts down closes its socket just before it marks the connection as broken.
-        compared.retain(|(other, _)| !other.is_broken() && !other.transport.is_shutting_down());
-        if !compared.iter().any(|(_, is_same)| *is_same == Some(false)) {
+        compared.retain(|(other, _)| !other.is_broken());
+        let differing = compared.extract_if(.., |(_, is_same)| *is_same == Some(false));
+        let differing: Vec<_> = differing.map(|(other, _)| other).collect();
+        if differing.is_empty() {
             return Comparison::Unknown;
         }
         compared.retain(|(_, is_same)| *is_same == Some(true));
         let current = compared.iter().map(|(other, _)| other.id()).collect();
-        Comparison::AnotherMaster { current }
+        Comparison::AnotherMaster { current, differing }
     }
 }
 
