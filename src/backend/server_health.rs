@@ -32,7 +32,7 @@ const MAX_REFUSAL_WARNINGS: usize = 3;
 
 /// What a request needs from a server. A server that can serve one kind of request can also serve
 /// the kinds before it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::backend) enum Access {
     Read,
     /// Changes or deletes a key. A server whose disk is failing refuses this.
@@ -150,18 +150,14 @@ impl ServerHealth {
             .then(|| self.report(Change::Recovered))
     }
 
+    /// Records a failure that only the success of a request with at least this `access` disproves.
     pub(in crate::backend) fn on_failure(&self, access: Access, fault: &Fault) -> Option<Report> {
         let now = Instant::now();
         let mut state = self.state.lock();
-        // Any reply shows that a server can be reached again, but only a comparable request shows
-        // that it has stopped refusing.
-        let is_refusal = fault.permanent || fault.is_error_reply();
-        let disproved_by = if is_refusal { access } else { Access::Read };
-        for since in &mut state.failing_since[..=disproved_by as usize] {
-            since.get_or_insert(now);
+        let mut lasted = Duration::ZERO;
+        for since in &mut state.failing_since[..=access as usize] {
+            lasted = lasted.max(now - *since.get_or_insert(now));
         }
-        let earlier = state.failing_since[..=access as usize].iter().flatten();
-        let lasted = earlier.min().map_or(Duration::ZERO, |since| now - *since);
         let change = if lasted >= MIN_FAILURE_TIME {
             state.keep_failing(&fault.cause, lasted, now)
         } else {
@@ -324,7 +320,7 @@ mod tests {
     async fn failures_with_a_success_in_between_are_not_reported() {
         let health = health();
         for _ in 0..5 {
-            assert!(health.on_failure(Access::Create, &unreachable()).is_none());
+            assert!(health.on_failure(Access::Read, &unreachable()).is_none());
             assert!(health.has_just_failed());
             assert!(health.on_success(Access::Read).is_none());
             assert!(!health.has_just_failed());

@@ -246,6 +246,26 @@ async fn a_refusal_is_reported_again_for_a_new_incident() {
 }
 
 #[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn a_key_of_the_wrong_type_is_reported_once_and_is_not_a_failing_server() {
+    let servers = Servers::start(3);
+    let locker = connect(&servers.urls()).await;
+    let lock = locker.mutex(unique_key());
+    for server in &servers.0 {
+        let () = server.command(&["LPUSH", lock.key(), "item"]);
+    }
+    let began = Instant::now();
+    while began.elapsed() < MIN_FAILURE_TIME + Duration::from_secs(1) {
+        lock.try_lock().await.unwrap_err();
+        sleep(Duration::from_millis(100)).await;
+    }
+    for server in servers.0.iter().map(address) {
+        assert_eq!(logs::count(&server, FAILING), 0);
+        assert!(logs::count(&server, REFUSES) <= 1);
+    }
+}
+
+#[tokio::test]
 async fn eviction_is_reported_for_a_server_that_was_down_at_the_start() {
     let (servers, mut late) = (Servers::start(2), Server::with(&EVICTING));
     late.kill();

@@ -13,12 +13,14 @@ use crate::backend::quorum::backlog::{Backlog, PendingRelease};
 use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::member::Member;
 use crate::backend::quorum::votes::OvertakenByRepair;
+use crate::backend::redis::connection::error_class::affected_access;
 use crate::backend::redis::pool::distinct_servers::DuplicateServer;
 use crate::backend::retry::BACKGROUND_BACKOFF;
 use crate::backend::server_health::{Access, ServerHealth};
 use crate::backend::{Claim, FollowUpRelease, Freed, InGrace};
-use crate::error::Fault;
+use crate::error::{Fault, RefusalReason};
 use crate::telemetry::events::{emit, event};
+use crate::telemetry::throttle::Throttle;
 
 /// How many releases from the backlog to send concurrently while the server is replying.
 const BACKLOG_BATCH_SIZE: usize = 64;
@@ -45,6 +47,8 @@ pub(super) struct QuorumServer {
     /// `None` before the first reply.
     usual_reply_time: Mutex<Option<Duration>>,
     pub(super) health: ServerHealth,
+    /// Limits the warning about a key of the wrong type, which never ends like an incident does.
+    wrong_type_warning: Throttle,
     queue_health: Mutex<QueueHealth>,
 }
 
@@ -67,6 +71,7 @@ impl QuorumServer {
             watchdog: OnceLock::new(),
             backlog: Backlog::new(member),
             usual_reply_time: Mutex::new(None),
+            wrong_type_warning: Throttle::once(),
             queue_health: Mutex::default(),
         })
     }
@@ -165,11 +170,19 @@ impl QuorumServer {
             Err(fault) if InGrace::of(fault).is_some() || fault.cause.is::<OvertakenByRepair>() => {
                 None
             }
+            // This is a problem with one key, which must not raise the alert about the server.
+            Err(fault) if matches!(fault.reason(), Some(RefusalReason::WrongType)) => {
+                if self.wrong_type_warning.allows(()) {
+                    self.spawn(report_refusal(fault.clone()));
+                }
+                None
+            }
             Err(fault) => {
                 if fault.permanent && self.health.allows_refusal_warning() {
                     self.spawn(report_refusal(fault.clone()));
                 }
-                self.health.on_failure(access, fault)
+                self.health
+                    .on_failure(affected_access(fault, access), fault)
             }
         };
         if let Some(report) = report {

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use redis::{ErrorKind, RedisError, RetryMethod};
 
 use crate::backend::redis::connection::server_error::{
-    Permission, ServerError, TemporaryState, contains_words, lacks_permission_in_script,
-    refusal_reason,
+    Permission, ServerError, TemporaryState, affects_all_scripts, affects_all_writes,
+    contains_words, lacks_permission_in_script, refusal_reason,
 };
+use crate::backend::server_health::Access;
 use crate::config::tls;
 use crate::error::{Fault, RefusalReason, is_reply};
 use crate::util::descriptors::is_out_of_descriptors;
@@ -220,6 +221,19 @@ pub(crate) fn is_protocol_mismatch(fault: &Fault) -> bool {
     redis_error(fault).is_some_and(|error| {
         was_cut_off(error) || error.kind() == ErrorKind::Parse || tls::is_not_tls(error)
     })
+}
+
+/// Returns the least demanding kind of request that would fail in the same way as one that needed
+/// `access`. The success of such a request shows that the problem is over.
+pub(in crate::backend) fn affected_access(fault: &Fault, access: Access) -> Access {
+    if !fault.permanent && !fault.is_error_reply() {
+        return Access::Read;
+    }
+    match fault.cause.downcast_ref() {
+        Some(error) if affects_all_scripts(error) => Access::Read,
+        Some(error) if affects_all_writes(error) => access.min(Access::Update),
+        _ => access,
+    }
 }
 
 /// Parses the server's error. Returns [`ServerError::Unknown`] if the fault was not caused by a
@@ -483,5 +497,41 @@ mod tests {
         assert!(!is_permanent_connect_error(&error));
         let error = RedisError::from((ErrorKind::InvalidClientConfig, "Invalid database number"));
         assert!(is_permanent_connect_error(&error));
+    }
+
+    #[test]
+    fn only_some_errors_depend_on_what_a_request_writes() {
+        for (line, affected) in [
+            (
+                "OOM command not allowed when used memory > 'maxmemory'",
+                Access::Create,
+            ),
+            ("NOPERM No permissions to access a key", Access::Create),
+            (
+                "MISCONF Redis is configured to save RDB snapshots",
+                Access::Update,
+            ),
+            (
+                "READONLY You can't write against a read only replica",
+                Access::Update,
+            ),
+            (
+                "LOADING Redis is loading the dataset in memory",
+                Access::Read,
+            ),
+            ("BUSY Redis is busy running a script", Access::Read),
+            ("ERR max number of clients reached", Access::Read),
+            (
+                "NOPERM no permissions to run the 'evalsha' command",
+                Access::Read,
+            ),
+        ] {
+            let reply = redis::parse_redis_value(format!("-{line}\r\n").as_bytes());
+            let error = reply.unwrap().extract_error().unwrap_err();
+            let fault = Fault::temporary(&"server".into(), error);
+            assert_eq!(affected_access(&fault, Access::Create), affected, "{line}");
+        }
+        let timeout = Fault::no_reply(&"server".into(), "no answer in time");
+        assert_eq!(affected_access(&timeout, Access::Create), Access::Read);
     }
 }

@@ -245,6 +245,24 @@ pub(super) fn refusal_reason(error: &RedisError) -> Option<RefusalReason> {
     }
 }
 
+/// Returns `true` if the server gives this error for every script, even one that only reads.
+pub(super) fn affects_all_scripts(error: &RedisError) -> bool {
+    let is_denied = matches!(
+        ServerError::parse(error),
+        ServerError::NotLoggedIn
+            | ServerError::WrongCredentials
+            | ServerError::InvalidPassword
+            | ServerError::ProtectedMode
+            | ServerError::NoPermission(Permission::Scripts)
+    );
+    is_denied || mentions_any(error, &["BUSY", "LOADING", "max number of clients"])
+}
+
+/// Returns `true` if the server gives this error for every write, even one that frees memory.
+pub(super) fn affects_all_writes(error: &RedisError) -> bool {
+    mentions_any(error, &NOT_MASTER) || mentions_any(error, &["MISCONF", "NOREPLICAS"])
+}
+
 /// Returns `true` if a script failed because the user is not allowed to run one of its commands.
 pub(crate) fn lacks_permission_in_script(error: &RedisError) -> bool {
     mentions_any(error, &MISSING_PERMISSION)
