@@ -519,7 +519,7 @@ impl LockGuard {
     /// # Cancel safety
     ///
     /// Cancelling this call drops `future`, but does not stop
-    /// [work that outlives it](crate::guide::basics#work-that-outlives-its-future).
+    /// [work that outlives it](crate::guide::pitfalls#work-that-outlives-its-future).
     ///
     /// # Errors
     ///

@@ -88,7 +88,7 @@ pub mod guide {
 
     chapters! {
         basics benchmarks choosing data deployments failures fencing host_programs other_libraries
-        patterns porting primitives promises shutting_down testing with_lock
+        patterns pitfalls porting primitives promises shutting_down testing with_lock
         // Rustdoc cannot link to a file, so the page includes the alerting rules instead.
         observing + concat!(
             "## The rule file\n```yaml\n", include_str!("../docs/alerts.yml"), "```"

@@ -585,7 +585,7 @@ impl Term {
     /// # Cancel safety
     ///
     /// Cancelling this call drops `future`, but does not end the term or stop
-    /// [work that outlives the future](crate::guide::basics#work-that-outlives-its-future).
+    /// [work that outlives the future](crate::guide::pitfalls#work-that-outlives-its-future).
     ///
     /// # Examples
     ///

@@ -287,7 +287,7 @@ impl Lock {
     /// **Work that the routine has already started can continue after the release**, such as a
     /// database commit or a `spawn_blocking` closure. If the caller can be cancelled, as a web
     /// handler is when its client disconnects, call `run` inside `tokio::spawn`. See
-    /// [Work that outlives its future](crate::guide::basics#work-that-outlives-its-future).
+    /// [Work that outlives its future](crate::guide::pitfalls#work-that-outlives-its-future).
     ///
     /// # Errors
     ///

@@ -13,8 +13,8 @@ include!("../guide/with_guard.rs");
 fn the_tested_example_is_the_one_in_the_guide() {
     let block = format!("```rust\n{}```", include_str!("../guide/with_guard.rs"));
     assert!(
-        include_str!("../../docs/basics.md").contains(&block),
-        "copy the example in docs/basics.md to tests/guide/with_guard.rs"
+        include_str!("../../docs/pitfalls.md").contains(&block),
+        "copy the example in docs/pitfalls.md to tests/guide/with_guard.rs"
     );
 }
 
