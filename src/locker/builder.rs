@@ -172,7 +172,8 @@ impl Builder {
     ///
     /// The same timeout applies if the process exits while a handle still exists, except with
     /// `std::process::exit` on Windows, which does not wait. A timeout of zero disables the wait.
-    /// The wait is [shorter](crate::guide::shutting_down) if an outage has just cost a lease.
+    /// The wait is shorter right after
+    /// [losing a lock in an outage](crate::guide::shutting_down#exiting-after-losing-a-lock-in-an-outage).
     ///
     /// The timeout must be at most 24 hours. The default is 1 second.
     ///
