@@ -121,7 +121,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
          ## Method\n\n\
          Measured on {}; {}.\n\n\
          The libraries take turns within each round. The range shows the lowest and highest ratio in any \
-         round, and \"even\" means that neither library was faster in every round. \
+         round, and \"even\" means that the ratio of the medians is between 0.9 and 1.1. \
          `benches/compare/README.md` in the repository has the full results and describes the method. To \
          repeat the measurements, run:\n\n\
          ```sh\n{}\n```\n",
@@ -267,12 +267,31 @@ fn readme_cells(row: &Row) -> Option<String> {
     ))
 }
 
+/// Judges by the median, because one noisy round can stretch the range past 1.
 fn verdict(ratio: Spread) -> &'static str {
-    if ratio.min > 1.0 {
+    if ratio.median > 1.1 {
         "ahead"
-    } else if ratio.max < 1.0 {
+    } else if ratio.median < 0.9 {
         "behind"
     } else {
         "even"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_is_even_only_if_its_median_ratio_is_within_a_tenth_of_one() {
+        for (ratios, expected) in [
+            ([0.63, 0.72, 1.04], "behind"),
+            ([0.5, 0.89, 2.0], "behind"),
+            ([0.85, 0.9, 0.95], "even"),
+            ([1.05, 1.1, 1.15], "even"),
+            ([0.5, 1.11, 2.0], "ahead"),
+        ] {
+            assert_eq!(verdict(Spread::of(ratios.into())), expected, "{ratios:?}");
+        }
     }
 }
