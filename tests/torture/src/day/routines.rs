@@ -46,10 +46,14 @@ pub async fn one_server(operator: &mut Operator, server: &mut Server, setup: Set
 }
 
 pub async fn quorum(operator: &mut Operator, servers: &mut [Server]) {
-    for server in servers {
+    for number in 0..servers.len() {
         operator
             .begin("restart one server of the quorum", Cost::Pause)
             .await;
+        for other in (0..servers.len()).filter(|other| *other != number) {
+            let () = servers[other].command(&["SET", "redlease-probe:restart", "1", "PX", "1000"]);
+        }
+        let server = &mut servers[number];
         operator.restart(server).await;
         sleep(GRACE).await;
         until("the restarted server grants locks again", || {
