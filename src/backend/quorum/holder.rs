@@ -171,9 +171,6 @@ impl Quorum {
                 return Ok(Verdict::Agreed(found));
             }
             if stragglers == Stragglers::Skip && named.len() == self.majority {
-                if !self.expects_a_reply(&requests) {
-                    break;
-                }
                 deadline = Some(self.straggler_deadline(start, &requests));
             }
         }

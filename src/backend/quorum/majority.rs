@@ -26,8 +26,7 @@ const USUAL_REPLY_TIME_FACTOR: u32 = 2;
 pub(super) enum Stragglers {
     /// Wait until their requests time out.
     Await,
-    /// Count them as failed after the [`straggler_deadline`](Quorum::straggler_deadline), or
-    /// immediately unless the quorum [expects a reply](Quorum::expects_a_reply).
+    /// Count them as failed after the [`straggler_deadline`](Quorum::straggler_deadline).
     Skip,
 }
 
@@ -96,7 +95,7 @@ impl Quorum {
     ) -> Result<bool, Fault> {
         let start = Instant::now();
         let is_majority = self.majority_of(requests, &mut is_yes).await?;
-        if is_majority && self.expects_a_reply(requests) {
+        if is_majority {
             let deadline = self.straggler_deadline(start, requests);
             while let Ok(Some((member, reply))) = timeout_at(deadline, requests.next()).await {
                 if let Ok(reply) = reply {
@@ -119,13 +118,6 @@ impl Quorum {
         let majority_took = start.elapsed();
         let extra = majority_took * STRAGGLER_FACTOR + MIN_STRAGGLER_WAIT;
         start + (majority_took + extra).max(slowest_usual * USUAL_REPLY_TIME_FACTOR)
-    }
-
-    /// Returns whether any outstanding reply is worth waiting for after a majority has replied.
-    /// That is not the case for a server whose last request has failed.
-    pub(super) fn expects_a_reply<T>(&self, requests: &FanOut<T>) -> bool {
-        let mut members = requests.servers();
-        members.any(|member| !self.servers[member].health.has_just_failed())
     }
 
     /// Combines the faults of individual servers into one fault for the quorum. It is permanent if

@@ -303,7 +303,9 @@ impl Quorum {
             }
             if majority_has_replied && stragglers == Stragglers::Skip {
                 deadline = deadline.min(self.straggler_deadline(start, requests));
-                if !self.expects_a_reply(requests) {
+                // Our votes block other contenders, so do not wait for servers that are down.
+                let has_just_failed = |member: usize| self.servers[member].health.has_just_failed();
+                if outstanding > 0 && requests.servers().all(has_just_failed) {
                     ballot.late_votes_due = Some(deadline);
                     break;
                 }
