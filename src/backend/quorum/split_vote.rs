@@ -21,7 +21,8 @@
 //! A round does not wait for a server whose last request has failed, because our votes would block
 //! the others in the meantime. That server may have recovered and voted for us, though, and the
 //! others would then take us for the holder. A call that yields therefore waits for that vote after
-//! it has released the rest, and asks again if it arrives.
+//! it has released the rest. If the vote arrives, the calls that we yield to may already have given
+//! up, so we keep coming back after each pause until some call has a majority.
 //!
 //! A value without a rank counts as earlier than all others, so it is never waited for. This covers
 //! other libraries and the calls that keep waiting, which do not yield while nominated or once
@@ -84,6 +85,7 @@ impl Quorum {
         let give_up_at = start + MAX_YIELD_TIME.min(claim.ttl / ACQUIRE_TTL_DIVISOR);
         let mut rounds = 0;
         let mut late_votes_due = None;
+        let mut has_recovered_vote = false;
         loop {
             // Later rounds only ask servers that have just replied, and others may have yielded by
             // then.
@@ -118,18 +120,24 @@ impl Quorum {
             }
             let round_took = began.elapsed();
             self.release_votes(claim, timeout).await;
-            if let Some(due) = late_votes_due.take().filter(|_| round.is_split) {
+            if let Some(due) = late_votes_due.filter(|due| round.is_split && Instant::now() < *due)
+            {
                 pause_aware_timeout(due, state.late_vote()).await;
             }
             // A vote that arrived after the round ended may have made us look like the holder to
             // the others, who then gave up. In that case, the lock is still free.
             let has_late_vote = round.is_split && !state.votes().is_empty();
-            if !(has_late_vote && has_time) || state.has_ended() {
+            has_recovered_vote |= has_late_vote && late_votes_due.is_some();
+            let must_ask_again = has_late_vote || (has_recovered_vote && round.is_split);
+            if !(must_ask_again && has_time) || state.has_ended() {
                 state.end();
                 if round.is_split {
                     state.set_pause(self.pause_after_yielding(round_took));
                 }
                 return Ok(round.attempt);
+            }
+            if !has_late_vote {
+                sleep(self.pause_after_yielding(round_took)).await;
             }
         }
     }

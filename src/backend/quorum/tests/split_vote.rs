@@ -1,6 +1,9 @@
 use super::*;
 use crate::types::value::{Owner, Rank};
 
+/// The reply time of a distant member.
+const DISTANCE: Duration = Duration::from_millis(100);
+
 /// Returns the values of several calls, sorted by rank.
 fn ranked_values<const N: usize>() -> [Arc<str>; N] {
     let owner = Owner::new("host".to_owned());
@@ -18,7 +21,7 @@ async fn is_granted(f: &Fixture, value: &str) -> bool {
 #[tokio::test(start_paused = true)]
 async fn a_member_whose_last_request_failed_is_not_waited_for_until_it_replies_again() {
     let f = Fixture::new(3);
-    let lag = InjectedFault::Lag(Duration::from_millis(100));
+    let lag = InjectedFault::Lag(DISTANCE);
     f.taken_at(1, "other").await;
     f.stores[2].always(Some(lag));
     f.quorum.holder(&f.key, TIMEOUT).await.ok();
@@ -33,7 +36,7 @@ async fn a_member_whose_last_request_failed_is_not_waited_for_until_it_replies_a
         waits.push(start.elapsed());
         f.clean_up_claim(&claim).await;
     }
-    assert_eq!(waits, [Duration::from_millis(200), Duration::ZERO]);
+    assert_eq!(waits, [2 * DISTANCE, Duration::ZERO]);
 
     // The backlog's release shows that the member is back.
     f.stores[2].always(Some(lag));
@@ -202,26 +205,45 @@ async fn p13_losing_a_kept_vote_does_not_report_a_free_lock_as_taken() {
     assert!(is_retried, "the call must retry with a new claim");
 }
 
-/// The others may have seen the call on a majority, and given up.
-#[tokio::test(start_paused = true)]
-async fn p13_a_call_releases_its_vote_and_then_waits_for_a_member_that_may_have_recovered() {
-    let f = Fixture::new(3);
-    let lag = Duration::from_millis(100);
-    f.taken_at(1, "other").await;
-    for fault in [InjectedFault::Lag(lag), InjectedFault::Fail] {
+/// Makes the last member a distant one, which has recovered since its last request failed.
+async fn fail_once_and_recover(f: &Fixture) {
+    for fault in [InjectedFault::Lag(DISTANCE), InjectedFault::Fail] {
         f.stores[2].always(Some(fault));
         let _ = f.quorum.holder(&f.key, TIMEOUT).await;
         tokio::time::sleep(TIMEOUT).await;
     }
+    f.stores[2].always(Some(InjectedFault::Lag(DISTANCE)));
+}
 
-    f.stores[2].always(Some(InjectedFault::Lag(lag)));
-    let claim = f.claim("a");
-    let (attempt, ()) = tokio::join!(
-        f.quorum.try_acquire(&claim, Fences::floor(1), TIMEOUT),
-        async {
-            tokio::time::sleep(lag / 2).await;
-            assert_eq!(f.value_at(0).await, None, "the vote must be released");
+/// The others may have seen the call on a majority, and given up.
+#[tokio::test(start_paused = true)]
+async fn p13_a_call_releases_its_vote_and_then_waits_for_a_member_that_may_have_recovered() {
+    let f = Fixture::new(3);
+    let [first, ours] = ranked_values();
+    f.taken_at(1, &first).await;
+    fail_once_and_recover(&f).await;
+    let (has_won, ()) = tokio::join!(is_granted(&f, &ours), async {
+        tokio::time::sleep(DISTANCE / 2).await;
+        assert_eq!(f.value_at(0).await, None, "the vote must be released");
+    });
+    assert!(has_won);
+}
+
+/// The first call may have given up, because it saw this one on a majority.
+#[tokio::test(start_paused = true)]
+async fn p13_a_call_with_the_vote_of_a_recovered_member_keeps_asking_after_it_yields() {
+    let f = Fixture::new(3);
+    let [first, second, ours] = ranked_values();
+    let rivals = [f.claim(&second), f.taken_at(1, &first).await];
+    fail_once_and_recover(&f).await;
+    let (has_won, ()) = tokio::join!(is_granted(&f, &ours), async {
+        tokio::time::sleep(DISTANCE / 2).await;
+        f.taken_at(0, &second).await;
+        tokio::time::sleep(DISTANCE).await;
+        for (store, rival) in f.stores.iter().zip(&rivals) {
+            let release = store.memory.release(slice::from_ref(rival), TIMEOUT);
+            release.only().await.unwrap();
         }
-    );
-    assert!(matches!(attempt, Ok(Attempt::Granted { .. })));
+    });
+    assert!(has_won);
 }
