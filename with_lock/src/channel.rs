@@ -21,6 +21,7 @@ use rustix::net::{
 use rustix::process::Pid;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::heartbeat::Heartbeat;
 use crate::tree::parse_pid;
@@ -38,7 +39,10 @@ pub(crate) enum Report {
 }
 
 /// One end of the socket.
-pub(crate) struct Channel(Lines<BufReader<UnixStream>>);
+pub(crate) struct Channel {
+    lines: Lines<BufReader<OwnedReadHalf>>,
+    writer: OwnedWriteHalf,
+}
 
 impl Channel {
     /// Creates the socket pair. Returns with_lock's side, and the descriptor to use as the
@@ -75,10 +79,12 @@ impl Channel {
 
     fn new(socket: net::UnixStream) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
-        Ok(Self(BufReader::new(UnixStream::from_std(socket)?).lines()))
+        let (reader, writer) = UnixStream::from_std(socket)?.into_split();
+        let lines = BufReader::new(reader).lines();
+        Ok(Self { lines, writer })
     }
 
-    pub(crate) fn send_heartbeat(&mut self, heartbeat: Heartbeat) {
+    pub(crate) fn send_heartbeat(&self, heartbeat: Heartbeat) {
         self.send(&match heartbeat {
             Heartbeat::Held { until } => format!("held {}", until.as_micros()),
             Heartbeat::Lost { clean_up_until } => format!("lost {}", clean_up_until.as_micros()),
@@ -99,7 +105,7 @@ impl Channel {
         }
     }
 
-    pub(crate) fn send_report(&mut self, report: &Report) {
+    pub(crate) fn send_report(&self, report: &Report) {
         self.send(&match report {
             Report::Started(pid) => format!("started {pid}"),
             Report::Suspended => "job suspended".to_owned(),
@@ -124,12 +130,12 @@ impl Channel {
 
     /// Sends a line without blocking. The socket can only fill up with heartbeats while the watcher
     /// is suspended, and dropping one is harmless because the next one supersedes it.
-    fn send(&mut self, line: &str) {
-        let socket = self.0.get_ref().get_ref();
+    fn send(&self, line: &str) {
+        let socket = self.writer.as_ref();
         let _ = rustix::io::write(socket, format!("{line}\n").as_bytes());
     }
 
     async fn next_line(&mut self) -> Option<String> {
-        self.0.next_line().await.ok()?
+        self.lines.next_line().await.ok()?
     }
 }

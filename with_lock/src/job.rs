@@ -109,7 +109,7 @@ impl Job {
         self.watcher.is_some()
     }
 
-    pub(crate) fn send_heartbeat(&mut self, heartbeat: Heartbeat) {
+    pub(crate) fn send_heartbeat(&self, heartbeat: Heartbeat) {
         self.channel.send_heartbeat(heartbeat);
     }
 
@@ -151,7 +151,7 @@ impl Job {
     /// Suspends the job with `SIGTSTP`, followed by `SIGSTOP`. Returns `false` if a process could
     /// not be suspended.
     pub(crate) async fn suspend(&self) -> bool {
-        self.processes.forward_signal(Signal::TSTP);
+        self.processes.forward_signal(Signal::TSTP, || {});
         let deadline = Instant::now() + SUSPEND_GRACE;
         loop {
             sleep(POLL_INTERVAL).await;

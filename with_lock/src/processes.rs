@@ -73,6 +73,9 @@ fn is_in_foreground() -> bool {
 
 /// The processes of a job. Errors from sending a signal are ignored, because they usually mean that
 /// the process has already exited.
+///
+/// A scan reads a file for every process on the host, which can take longer than the watcher waits
+/// for a heartbeat. Methods that take `keep_alive` call it before each of those files.
 pub(crate) struct Processes {
     command: Pid,
     /// Once the command has exited, we must not signal its PID, because the PID may have been
@@ -83,7 +86,7 @@ pub(crate) struct Processes {
     root: Pid,
     /// Descendants of `root` that are not part of the job.
     excluded: Vec<Pid>,
-    /// Processes that scans [can skip](Self::note_strangers).
+    /// Processes that scans [can skip](Self::skip_strangers).
     strangers: HashSet<Pid>,
 }
 
@@ -122,21 +125,24 @@ impl Processes {
         self.excluded = excluded;
     }
 
-    /// Makes scans skip the processes that are outside the job now. Does nothing if they already
-    /// do.
+    /// Returns the processes that are outside the job now, or `None` if scans already skip them or
+    /// we cannot list them.
+    pub(crate) fn find_strangers(&self, keep_alive: impl FnMut()) -> Option<HashSet<Pid>> {
+        if !self.strangers.is_empty() {
+            return None;
+        }
+        // List the processes first, so that one that the job starts in between is not a stranger.
+        let everyone: HashSet<Pid> = tree::all_pids()?.collect();
+        let job = self.find_with(keep_alive)?;
+        Some(&everyone - &job.iter().map(|process| process.pid).collect())
+    }
+
+    /// Makes scans skip `strangers`.
     ///
     /// On a host with many processes, a full scan takes longer than the key outlives the lease.
     /// PIDs are reused, so call [`Self::forget_strangers`] soon.
-    pub(crate) fn note_strangers(&mut self) {
-        if !self.strangers.is_empty() {
-            return;
-        }
-        // List the processes first, so that one that the job starts in between is not a stranger.
-        let everyone: HashSet<Pid> = tree::all_pids().into_iter().flatten().collect();
-        if let Some(job) = self.find() {
-            let job: HashSet<Pid> = job.iter().map(|process| process.pid).collect();
-            self.strangers = &everyone - &job;
-        }
+    pub(crate) fn skip_strangers(&mut self, strangers: HashSet<Pid>) {
+        self.strangers = strangers;
     }
 
     pub(crate) fn forget_strangers(&mut self) {
@@ -161,8 +167,8 @@ impl Processes {
 
     /// Returns the PID of one of the job's processes, or `None` if there are none or we cannot list
     /// them.
-    pub(crate) fn first(&self) -> Option<Pid> {
-        Some(self.find()?.first()?.pid)
+    pub(crate) fn first(&self, keep_alive: impl FnMut()) -> Option<Pid> {
+        Some(self.find_with(keep_alive)?.first()?.pid)
     }
 
     /// Sends `SIGKILL` to the job.
@@ -178,28 +184,26 @@ impl Processes {
         self.send_to(self.find().as_deref(), Signal::KILL);
     }
 
-    /// Sends `SIGCONT` to the job, and returns the processes that it found.
+    /// Sends `SIGCONT` to the job. `found` is the result of a scan that has just finished.
     ///
     /// Children go first, so that their parents do not find them stopped. A parent might also exit,
     /// and the kernel would then send `SIGHUP` to a child's group if that were still stopped.
-    pub(crate) fn resume(&self) -> Vec<Process> {
-        let Some(found) = self.find() else {
-            self.send_to(None, Signal::CONT);
-            return Vec::new();
+    pub(crate) fn resume(&self, found: Option<&[Process]>) {
+        let Some(found) = found else {
+            return self.send_to(None, Signal::CONT);
         };
-        let group = self.own_group(&found);
-        for process in outside(group, &found).rev() {
+        let group = self.own_group(found);
+        for process in outside(group, found).rev() {
             let _ = kill_process(process.pid, Signal::CONT);
         }
         if let Some(group) = group {
             let _ = kill_process_group(group, Signal::CONT);
         }
-        found
     }
 
     /// Forwards a signal to the job, skipping processes that already receive it from the terminal
     /// or from a nested with_lock.
-    pub(crate) fn forward_signal(&self, signal: Signal) {
+    pub(crate) fn forward_signal(&self, signal: Signal, keep_alive: impl FnMut()) {
         // Only the command gets these two. Their meaning is application-specific, and they would
         // kill any child that has no handler for them.
         if matches!(signal, Signal::USR1 | Signal::USR2) {
@@ -211,7 +215,7 @@ impl Processes {
             return self.send_without_search(signal);
         }
         // Skip the job of a nested with_lock, which forwards the signal itself.
-        let found = self.find_except(|pid| tree::is_named(pid, WATCHER));
+        let found = self.find_except(|pid| tree::is_named(pid, WATCHER), keep_alive);
         let is_typed = matches!(signal, Signal::INT | Signal::QUIT | Signal::TSTP);
         if is_typed && self.group.gets_terminal_signals() {
             // The terminal has already sent the signal to every process in our group.
@@ -274,19 +278,30 @@ impl Processes {
     }
 
     /// Returns those of `pids` that are still part of the job, with parents before their children.
-    pub(crate) fn find_among(&self, pids: Vec<Pid>) -> Vec<Process> {
-        tree::descendants(self.root, pids.into_iter(), |_| false)
+    pub(crate) fn find_among(&self, pids: &[Pid], mut keep_alive: impl FnMut()) -> Vec<Process> {
+        let candidates = pids.iter().copied().inspect(|_| keep_alive());
+        tree::descendants(self.root, candidates, |_| false)
     }
 
     /// Returns the job's processes, with parents before their children, or `None` if we cannot list
     /// them.
-    fn find(&self) -> Option<Vec<Process>> {
-        self.find_except(|_| false)
+    pub(crate) fn find(&self) -> Option<Vec<Process>> {
+        self.find_with(|| {})
     }
 
-    /// Like [`Self::find`], but leaves out each `skipped` process and its descendants.
-    fn find_except(&self, skipped: impl Fn(Pid) -> bool) -> Option<Vec<Process>> {
+    /// Like [`Self::find`], but calls `keep_alive` during the scan.
+    pub(crate) fn find_with(&self, keep_alive: impl FnMut()) -> Option<Vec<Process>> {
+        self.find_except(|_| false, keep_alive)
+    }
+
+    /// Like [`Self::find_with`], but leaves out each `skipped` process and its descendants.
+    fn find_except(
+        &self,
+        skipped: impl Fn(Pid) -> bool,
+        mut keep_alive: impl FnMut(),
+    ) -> Option<Vec<Process>> {
         let candidates = tree::all_pids()?.filter(|pid| !self.strangers.contains(pid));
+        let candidates = candidates.inspect(|_| keep_alive());
         let excluded = |pid| self.excluded.contains(&pid) || skipped(pid);
         Some(tree::descendants(self.root, candidates, excluded))
     }
@@ -366,7 +381,7 @@ mod tests {
     fn a_scan_skips_strangers_until_they_are_forgotten() {
         let old = sleeper();
         let mut processes = Processes::new(getpid(), Pid::from_child(&old), Group::Foreground);
-        processes.note_strangers();
+        processes.skip_strangers(processes.find_strangers(|| {}).unwrap());
         assert!(processes.strangers.contains(&getpid()));
         let new = sleeper();
         assert!(finds(&processes, &old) && finds(&processes, &new));

@@ -42,26 +42,30 @@ pub(crate) enum Resumption {
 }
 
 impl Resumption {
-    /// Takes the next step, and returns `None` if that was the last one. Only call this while the
-    /// job is allowed to run.
-    pub(crate) fn advance(self, processes: &Processes) -> Option<Self> {
-        let (job, parents, since) = match self {
+    /// Finds the processes for the next step, or returns `None` if we cannot list them.
+    pub(crate) fn find(
+        &self,
+        processes: &Processes,
+        keep_alive: impl FnMut(),
+    ) -> Option<Vec<Process>> {
+        match self {
+            Self::Requested => processes.find_with(keep_alive),
+            // Avoid a full scan, because script(1) misses the exit of its child while it is
+            // stopped.
+            Self::Watching { resumed, .. } => Some(processes.find_among(resumed, keep_alive)),
+        }
+    }
+
+    /// Takes the next step with the result of [`Self::find`], and returns `None` if that was the
+    /// last one. Only call this while the job is allowed to run.
+    pub(crate) fn advance(self, processes: &Processes, found: Option<&[Process]>) -> Option<Self> {
+        let job = found.unwrap_or_default();
+        let (parents, since) = match self {
             Self::Requested => {
-                let job = processes.resume();
-                let parents = parents_among(&job);
-                (job, parents, Instant::now())
+                processes.resume(found);
+                (parents_among(job), Instant::now())
             }
-            Self::Watching {
-                resumed,
-                parents,
-                since,
-            } => {
-                // Avoid a full scan, because script(1) misses the exit of its child while it is
-                // stopped.
-                let job = processes.find_among(resumed);
-                let parents = resume_wrappers(&parents, &job);
-                (job, parents, since)
-            }
+            Self::Watching { parents, since, .. } => (resume_wrappers(&parents, job), since),
         };
         let is_done = parents.is_empty() || since.elapsed() >= MAX_WATCH;
         (!is_done).then(|| Self::Watching {

@@ -121,10 +121,10 @@ impl<'a> Supervisor<'a> {
 
     /// If the lease is about to end, makes sure that we can signal the job without a slow scan.
     fn prepare_for_loss(&mut self) {
-        if self.heartbeat().is_near_end(self.ttl) {
-            self.job.processes.note_strangers();
-        } else {
+        if !self.heartbeat().is_near_end(self.ttl) {
             self.job.processes.forget_strangers();
+        } else if let Some(strangers) = self.job.processes.find_strangers(self.keep_alive()) {
+            self.job.processes.skip_strangers(strangers);
         }
     }
 
@@ -162,7 +162,7 @@ impl<'a> Supervisor<'a> {
         }
         let since = self.leftovers_since.get_or_insert_with(Instant::now);
         if since.elapsed() >= LEFTOVER_NOTICE_DELAY
-            && let Some(pid) = self.job.processes.first()
+            && let Some(pid) = self.job.processes.first(self.keep_alive())
         {
             self.has_reported_leftover = true;
             print_diagnostic(format_args!(
@@ -192,8 +192,13 @@ impl<'a> Supervisor<'a> {
 
     /// Sends `SIGTERM` to the job, and returns whether it has exited within `grace`.
     async fn terminate(&mut self, grace: Duration) -> bool {
-        self.job.processes.forward_signal(Signal::TERM);
+        // After a loss, only the grace period lets the job run while we scan for its processes.
+        self.grace = Some((Instant::now(), grace));
+        self.job
+            .processes
+            .forward_signal(Signal::TERM, self.keep_alive());
         self.job.processes.forget_strangers();
+        // The scan does not count against the job's time to clean up.
         self.grace = Some((Instant::now(), grace));
         // A suspended process cannot handle the signal until it is resumed.
         self.resume();
@@ -220,7 +225,7 @@ impl<'a> Supervisor<'a> {
         if signal == Signal::CONT || STOPPING.contains(&signal) {
             return;
         }
-        self.job.processes.forward_signal(signal);
+        self.job.processes.forward_signal(signal, self.keep_alive());
         // These three signals are not requests to terminate. If one of them kills the command
         // anyway, `final_status` sees that in the exit status.
         if !matches!(signal, Signal::WINCH | Signal::USR1 | Signal::USR2) {
@@ -271,16 +276,38 @@ impl<'a> Supervisor<'a> {
         Heartbeat::new(self.guard, self.ttl, grace_left)
     }
 
+    /// Returns a function for a scan to call, which sends the heartbeats that become due.
+    ///
+    /// It only sends those that let the job run. We cannot act on the end of the lease in the middle
+    /// of a scan, so the watcher has to.
+    fn keep_alive(&self) -> impl FnMut() {
+        let mut due = self.next_heartbeat;
+        move || {
+            if Instant::now() >= due {
+                let heartbeat = self.heartbeat();
+                if !heartbeat.time_to_run(self.ttl).is_zero() {
+                    self.job.send_heartbeat(heartbeat);
+                    due = Instant::now() + heartbeat.time_to_next(self.ttl);
+                }
+            }
+        }
+    }
+
     fn send_heartbeat(&mut self) {
+        // Scan first, because the job's time to run can end during the scan.
+        let may_run = !self.heartbeat().time_to_run(self.ttl).is_zero();
+        let resumption = self.resumption.as_ref().filter(|_| may_run);
+        let scan = resumption.map(|it| it.find(&self.job.processes, self.keep_alive()));
         let heartbeat = self.heartbeat();
         // Send the heartbeat before `SIGCONT`. Otherwise, if we were stopped in between, the watcher
         // would believe that a running job is still suspended.
         self.job.send_heartbeat(heartbeat);
         let mut pause = heartbeat.time_to_next(self.ttl);
         if !heartbeat.time_to_run(self.ttl).is_zero()
+            && let Some(found) = scan
             && let Some(resumption) = self.resumption.take()
         {
-            self.resumption = resumption.advance(&self.job.processes);
+            self.resumption = resumption.advance(&self.job.processes, found.as_deref());
         }
         if let Some(resumption) = &self.resumption {
             pause = pause.min(resumption.pause());

@@ -231,9 +231,9 @@ impl WatchedJob {
             // Compute the deadline first, because the time spent scanning for processes also uses
             // up the lease.
             let deadline = Instant::now() + grace;
-            self.processes.forward_signal(Signal::TERM);
+            self.processes.forward_signal(Signal::TERM, || {});
             // A suspended process cannot handle the signal until it is resumed.
-            self.processes.resume();
+            self.processes.resume(self.processes.find().as_deref());
             if timeout_at(deadline, self.wait_for_all()).await.is_ok() {
                 return "terminated";
             }

@@ -2,15 +2,13 @@
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use testkit::Server;
 
-use crate::common::{Running, with_lock};
+use crate::common::{Running, shared_library, with_lock};
 
 /// The C library waits this long for the first name server alone.
 const RESOLVER: Duration = Duration::from_secs(5);
@@ -26,30 +24,12 @@ const SILENT: &str = "
         return -3;
     }";
 
-/// Compiles `SILENT` into a shared library, using the compiler that Rust links with.
-fn silent_name_server(folder: &Path) -> PathBuf {
-    let (source, library) = (folder.join("silent.c"), folder.join("silent.so"));
-    fs::write(&source, SILENT).unwrap();
-    let mut compiler = Command::new("cc");
-    compiler
-        .args(["-shared", "-fPIC", "-o"])
-        .arg(&library)
-        .arg(&source);
-    assert!(
-        compiler
-            .status()
-            .expect("the C compiler `cc` should be installed")
-            .success()
-    );
-    library
-}
-
 /// Starts a run whose DNS lookup for the server hangs.
 fn start_with_hanging_dns(folder: &Path, line: &str) -> Running {
     let server = Server::start();
     let mut command = with_lock(&server, line);
     command.env("REDIS_URL", "redis://redis.invalid/");
-    command.env("LD_PRELOAD", silent_name_server(folder));
+    command.env("LD_PRELOAD", shared_library(folder, SILENT));
     let mut running = Running::start(&mut command);
     assert_eq!(running.line(), "asked");
     running

@@ -17,6 +17,7 @@ mod messages;
 mod operators;
 mod running;
 mod signals;
+mod slow_scans;
 mod terminal;
 mod user_input;
 mod warnings;

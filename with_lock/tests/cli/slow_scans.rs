@@ -1,0 +1,161 @@
+//! A host on which a scan of `/proc` takes longer than the watcher waits for a heartbeat. Instead of
+//! thousands of processes, it has a few whose files are slow to open.
+
+#![cfg(all(target_os = "linux", target_env = "gnu"))]
+
+use std::fs;
+use std::process::{Child, Command, Stdio};
+
+use rustix::process::Signal;
+use testkit::{Server, eventually_blocking};
+
+use crate::common::{Running, ask, shared_library, state, with_lock};
+
+/// Replaces the C library's `open64`. If `./proc/PID/stat` exists, opening `/proc/PID/stat` takes
+/// 100 ms, and appends a byte to the file `delays`.
+const SLOW_OPEN: &str = r#"
+    #include <fcntl.h>
+    #include <string.h>
+    #include <unistd.h>
+    int open64(const char *path, int flags, int mode) {
+        if (strncmp(path, "/proc/", 6) == 0 && access(path + 1, F_OK) == 0) {
+            int delays = openat(AT_FDCWD, "delays", O_WRONLY | O_CREAT | O_APPEND, 0600);
+            write(delays, ".", 1);
+            close(delays);
+            usleep(100000);
+        }
+        return openat(AT_FDCWD, path, flags, mode);
+    }"#;
+/// With this many slow processes, a scan takes 2 s. The watcher waits for at most half of the TTL.
+const CROWD: usize = 20;
+const TTL: &str = "--ttl 3s";
+
+/// Takes steps until the file `done` exists or its directory is removed.
+const JOB: &str = r#"
+    mkfifo silent; exec 3<>silent
+    trap 'echo signalled >>log' HUP TERM
+    trap 'echo continued >>log' CONT
+    echo $$
+    while [ ! -e done ] && echo step >>log; do read -t 0.02 -u 3; done
+    true"#;
+
+struct Scene {
+    running: Running,
+    job: String,
+    /// These exit when their stdin is closed.
+    _crowd: Vec<Child>,
+    server: Server,
+}
+
+impl Scene {
+    fn start(options: &str) -> Self {
+        let server = Server::start();
+        let folder = server.folder();
+        let mut command = with_lock(&server, &format!("{TTL} {options} job -- bash -c"));
+        command.env("LD_PRELOAD", shared_library(folder, SLOW_OPEN));
+        let mut running = Running::start(command.arg(JOB).current_dir(folder));
+        let job = running.line();
+        let idle = |_| Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let crowd: Vec<Child> = (0..CROWD).map(idle).collect();
+        for process in &crowd {
+            fs::create_dir_all(folder.join(format!("proc/{}/stat", process.id()))).unwrap();
+        }
+        Self {
+            running,
+            job,
+            _crowd: crowd,
+            server,
+        }
+    }
+
+    fn count(&self, file: &str, text: &str) -> usize {
+        let content = fs::read_to_string(self.server.folder().join(file));
+        content.unwrap_or_default().matches(text).count()
+    }
+
+    fn is_suspended(&self) -> bool {
+        state(&self.job) == Some('T')
+    }
+
+    /// Waits for the job to log `event`, and for a second's worth of steps after that.
+    #[track_caller]
+    fn assert_runs_through(&self, event: &str) {
+        let mut steps_before = 0;
+        eventually_blocking(&format!("the job takes steps after '{event}'"), || {
+            assert!(!self.is_suspended(), "the job must not be suspended");
+            if self.count("log", event) == 0 {
+                steps_before = self.count("log", "step");
+            }
+            self.count("log", "step") >= steps_before + 50
+        });
+        assert!(
+            self.count("delays", ".") >= CROWD,
+            "the scans should have been slow"
+        );
+    }
+
+    /// Makes scans fast again, tells the job to exit, and returns the status of `with_lock`.
+    fn finish(self) -> Option<i32> {
+        fs::remove_dir_all(self.server.folder().join("proc")).unwrap();
+        fs::write(self.server.folder().join("done"), "").unwrap();
+        self.running.end().code
+    }
+}
+
+#[test]
+fn forwarding_a_signal_does_not_suspend_the_job() {
+    let scene = Scene::start("");
+    scene.running.signal(Signal::HUP);
+    scene.assert_runs_through("continued");
+    assert_eq!(scene.count("log", "signalled"), 1);
+    assert_eq!(scene.finish(), Some(0));
+}
+
+#[test]
+fn a_job_is_not_suspended_during_its_grace_period() {
+    let scene = Scene::start("--grace 1h");
+    let _: () = ask(&scene.server, "DEL job");
+    scene.assert_runs_through("continued");
+    assert_eq!(scene.count("log", "signalled"), 1);
+    assert_eq!(scene.finish(), Some(74));
+}
+
+#[test]
+fn a_resumed_job_is_not_suspended_again() {
+    let scene = Scene::start("--grace 1h");
+    scene.running.signal(Signal::STOP);
+    eventually_blocking("the job is suspended", || scene.is_suspended());
+    eventually_blocking("the key expires", || !scene.server.exists("job"));
+    eventually_blocking("the watcher has finished its first scan", || {
+        scene.count("delays", ".") > CROWD
+    });
+    scene.running.signal(Signal::CONT);
+    // The loss and the watcher's report each lead to a scan and a `SIGCONT`.
+    eventually_blocking("the job is resumed", || !scene.is_suspended());
+    eventually_blocking("the job is resumed a second time", || {
+        assert!(!scene.is_suspended(), "the job must not be suspended again");
+        scene.count("log", "continued") >= 2
+    });
+    assert_eq!(scene.finish(), Some(74));
+}
+
+#[test]
+fn p1_a_job_is_not_resumed_if_the_lock_is_lost_during_the_scan() {
+    let scene = Scene::start("--grace 0");
+    scene.running.signal(Signal::HUP);
+    // The first scan is for `SIGHUP`, and the second for `SIGCONT`.
+    eventually_blocking("the second scan has begun", || {
+        scene.count("delays", ".") > CROWD
+    });
+    let _: () = ask(&scene.server, "DEL job");
+    // The watcher accounts for two scans.
+    eventually_blocking("with_lock has begun its third scan", || {
+        scene.count("delays", ".") > 4 * CROWD
+    });
+    assert_eq!(
+        scene.count("log", "continued"),
+        0,
+        "P1: the job must get no SIGCONT once it has no time to run"
+    );
+    assert_eq!(scene.finish(), Some(74));
+}
