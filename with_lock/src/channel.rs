@@ -16,7 +16,7 @@ use std::time::Duration;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+    SendAncillaryMessage, SendFlags, recv, recvmsg, sendmsg,
 };
 use rustix::process::Pid;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
@@ -25,6 +25,9 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::heartbeat::Heartbeat;
 use crate::tree::parse_pid;
+
+/// Enough bytes for all unread reports. The watcher only sends a few while with_lock is stopped.
+const MAX_UNREAD: usize = 1024;
 
 /// The events that the watcher reports to with_lock.
 pub(crate) enum Report {
@@ -128,6 +131,19 @@ impl Channel {
         })
     }
 
+    /// Returns whether the watcher has reported the end of the command, in a report that
+    /// [`Self::next_report`] has not returned yet.
+    pub(crate) fn has_unread_end(&mut self) -> bool {
+        let reader = self.lines.get_mut();
+        // Ask the socket itself, because tokio only learns of new data when the runtime polls it.
+        let mut bytes = [0; MAX_UNREAD];
+        let peeked = recv(reader.get_ref().as_ref(), &mut bytes, RecvFlags::PEEK);
+        let length = peeked.map_or(0, |(length, _)| length);
+        let unread = [reader.buffer(), &bytes[..length]].concat();
+        let mut lines = unread.split(|&byte| byte == b'\n');
+        lines.any(|line| line.starts_with(b"ended "))
+    }
+
     /// Sends a line without blocking. The socket can only fill up with heartbeats while the watcher
     /// is suspended, and dropping one is harmless because the next one supersedes it.
     fn send(&self, line: &str) {
@@ -137,5 +153,26 @@ impl Channel {
 
     async fn next_line(&mut self) -> Option<String> {
         self.lines.next_line().await.ok()?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_end_of_the_command_is_seen_before_its_report_is_read() {
+        let (ours, theirs) = net::UnixStream::pair().unwrap();
+        let (mut ours, theirs) = (Channel::new(ours).unwrap(), Channel::new(theirs).unwrap());
+        theirs.send_report(&Report::Suspended);
+        assert!(!ours.has_unread_end());
+        theirs.send_report(&Report::CommandEnded(ExitStatus::default()));
+        assert!(ours.has_unread_end());
+
+        // This moves the second report from the socket to the buffer.
+        assert!(matches!(ours.next_report().await, Some(Report::Suspended)));
+        assert!(ours.has_unread_end());
+        let report = ours.next_report().await;
+        assert!(matches!(report, Some(Report::CommandEnded(_))));
     }
 }

@@ -37,10 +37,12 @@ impl Children {
         }
     }
 
-    /// Reaps children as they exit, until the future is dropped.
-    pub(crate) async fn reap(&mut self) -> Infallible {
+    /// Reaps children as they exit and passes their PIDs to `on_exit`, until the future is dropped.
+    pub(crate) async fn reap(&mut self, mut on_exit: impl FnMut(Pid) + Send) -> Infallible {
         loop {
-            if self.next().await.is_none() {
+            if let Some((pid, _)) = self.next().await {
+                on_exit(pid);
+            } else {
                 self.signal.recv().await;
             }
         }

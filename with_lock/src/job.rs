@@ -50,8 +50,8 @@ impl Job {
     ) -> io::Result<Self> {
         // Adopt the job's processes if the watcher dies, so that we can still find them.
         tree::become_subreaper();
-        let inherited =
-            tree::descendants(getpid(), tree::all_pids().into_iter().flatten(), |_| false);
+        let everyone = tree::read_all(tree::all_pids().into_iter().flatten());
+        let inherited = tree::descendants(getpid(), everyone, |_| false);
         let (mut channel, socket) = Channel::open()?;
 
         let mut command = watcher.command();
@@ -113,12 +113,22 @@ impl Job {
         self.channel.send_heartbeat(heartbeat);
     }
 
+    /// Checks whether the command has ended, without waiting for [`Self::changed`] to say so. Call
+    /// this before signalling the job: the report may have been waiting for as long as with_lock
+    /// was stopped, and another process may have the command's PID by now.
+    pub(crate) fn check_command(&mut self) {
+        if self.channel.has_unread_end() {
+            self.processes.note_end_of_command();
+        }
+    }
+
     /// Waits until the command, the whole job or the watcher exits, or until the watcher reports on
     /// a suspension. Cancel safe.
     pub(crate) async fn changed(&mut self) -> Change {
         if !self.has_watcher() {
             while self.processes.any_exists() {
-                let _ = timeout(POLL_INTERVAL, self.children.reap()).await;
+                let reaping = self.children.reap(|pid| self.processes.note_exit(pid));
+                let _ = timeout(POLL_INTERVAL, reaping).await;
             }
             self.has_ended = true;
             return Change::Other;
@@ -126,7 +136,8 @@ impl Job {
         let report = tokio::select! {
             biased;
             report = self.channel.next_report() => report,
-            never = self.children.reap() => match never {},
+            // We can inherit the command before we learn that the watcher has died.
+            never = self.children.reap(|pid| self.processes.note_exit(pid)) => match never {},
         };
         match report {
             Some(Report::CommandEnded(status)) => {

@@ -118,6 +118,11 @@ impl Processes {
         self.has_command_ended = true;
     }
 
+    /// Notes that we have reaped a process, which may be the command.
+    pub(crate) fn note_exit(&mut self, pid: Pid) {
+        self.has_command_ended |= pid == self.command;
+    }
+
     /// Takes over after the watcher has died. The job now consists of this process's descendants,
     /// except for `excluded`.
     pub(crate) fn adopt(&mut self, excluded: Vec<Pid>) {
@@ -179,6 +184,10 @@ impl Processes {
         // Children go first. If a parent's death orphaned a stopped process group, the kernel would
         // resume that group.
         for pid in stopped.into_iter().rev() {
+            if self.is_command(pid) {
+                // Once the command is dead, no scan leads us to the hidden members of its group.
+                self.send_without_search(Signal::KILL);
+            }
             let _ = kill_process(pid, Signal::KILL);
         }
         self.send_to(self.find().as_deref(), Signal::KILL);
@@ -278,9 +287,8 @@ impl Processes {
     }
 
     /// Returns those of `pids` that are still part of the job, with parents before their children.
-    pub(crate) fn find_among(&self, pids: &[Pid], mut keep_alive: impl FnMut()) -> Vec<Process> {
-        let candidates = pids.iter().copied().inspect(|_| keep_alive());
-        tree::descendants(self.root, candidates, |_| false)
+    pub(crate) fn find_among(&self, pids: &[Pid], keep_alive: impl FnMut()) -> Vec<Process> {
+        self.scan(pids.iter().copied(), |_| false, keep_alive)
     }
 
     /// Returns the job's processes, with parents before their children, or `None` if we cannot list
@@ -298,12 +306,27 @@ impl Processes {
     fn find_except(
         &self,
         skipped: impl Fn(Pid) -> bool,
-        mut keep_alive: impl FnMut(),
+        keep_alive: impl FnMut(),
     ) -> Option<Vec<Process>> {
         let candidates = tree::all_pids()?.filter(|pid| !self.strangers.contains(pid));
-        let candidates = candidates.inspect(|_| keep_alive());
         let excluded = |pid| self.excluded.contains(&pid) || skipped(pid);
-        Some(tree::descendants(self.root, candidates, excluded))
+        Some(self.scan(candidates, excluded, keep_alive))
+    }
+
+    /// Returns the job's processes among `pids`, and the command until it has ended.
+    fn scan(
+        &self,
+        pids: impl Iterator<Item = Pid>,
+        excluded: impl Fn(Pid) -> bool,
+        mut keep_alive: impl FnMut(),
+    ) -> Vec<Process> {
+        let mut candidates = tree::read_all(pids.inspect(|_| keep_alive()));
+        // With `hidepid`, `/proc` hides even our own child if it is not dumpable or has file
+        // capabilities.
+        if !self.has_command_ended && !candidates.iter().any(|it| it.pid == self.command) {
+            candidates.extend(Process::hidden(self.command, self.root));
+        }
+        tree::descendants(self.root, candidates, excluded)
     }
 
     /// Sends a signal to the processes in `found`. If we cannot list processes, `found` is `None`,

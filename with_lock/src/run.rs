@@ -70,7 +70,7 @@ impl Run {
         let guard = tokio::select! {
             guard = self.acquire(&client) => guard?,
             signal = signals.next() => return Ok(Exit::Signal(signal.as_raw())),
-            never = children.reap() => match never {},
+            never = children.reap(|_| {}) => match never {},
         };
         let Some(guard) = guard else {
             return Ok(Exit::Code(self.not_acquired()));

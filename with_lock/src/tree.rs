@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::PathBuf;
 
+use nix::unistd;
 use rustix::process::{Pid, getpid};
 
 /// A snapshot of a process's state.
@@ -29,6 +30,8 @@ pub(crate) enum State {
     Stopped,
     /// Held by a debugger, or a zombie.
     Inactive,
+    /// Hidden from us in `/proc`.
+    Unknown,
 }
 
 /// Makes this process adopt its orphaned descendants, so that [`descendants`] still finds them.
@@ -47,18 +50,22 @@ pub(crate) fn all_pids() -> Option<impl Iterator<Item = Pid>> {
     Some(entries.filter_map(|entry| parse_pid(entry.ok()?.file_name().to_str()?)))
 }
 
+/// Returns those of `pids` that `/proc` shows. This reads a file for each of them.
+pub(crate) fn read_all(pids: impl Iterator<Item = Pid>) -> Vec<Process> {
+    pids.filter_map(Process::read).collect()
+}
+
 /// Returns the descendants of `root` among `candidates`, with parents before their children, and
-/// skips the subtree of any `excluded` process. This reads a file for each candidate.
+/// skips the subtree of any `excluded` process.
 pub(crate) fn descendants(
     root: Pid,
-    candidates: impl Iterator<Item = Pid>,
+    mut candidates: Vec<Process>,
     excluded: impl Fn(Pid) -> bool,
 ) -> Vec<Process> {
-    let mut others: Vec<Process> = candidates.filter_map(Process::read).collect();
     let mut found = Vec::new();
     let mut parents = vec![root];
     while let Some(parent) = parents.pop() {
-        for child in others.extract_if(.., |process| process.parent == parent) {
+        for child in candidates.extract_if(.., |process| process.parent == parent) {
             if !excluded(child.pid) {
                 parents.push(child.pid);
                 found.push(child);
@@ -91,7 +98,21 @@ pub(crate) fn is_named(pid: Pid, name: &str) -> bool {
 }
 
 impl Process {
-    /// Returns `false` if the process is suspended or is a zombie.
+    /// Describes a child of `parent` without reading `/proc`. Returns `None` if the process does
+    /// not exist.
+    pub(crate) fn hidden(pid: Pid, parent: Pid) -> Option<Self> {
+        // rustix cannot represent the group 0, which stands for one in another PID namespace.
+        let group = unistd::getpgid(Some(unistd::Pid::from_raw(pid.as_raw_pid()))).ok()?;
+        Some(Self {
+            pid,
+            parent,
+            group: Pid::from_raw(group.as_raw()),
+            state: State::Unknown,
+            cpu_ticks: 0,
+        })
+    }
+
+    /// Returns `false` if the process is suspended, hidden or a zombie.
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.state, State::Busy | State::Asleep)
     }

@@ -27,8 +27,9 @@ fn without_proc(server: &Server, shell: &str) -> Option<Running> {
     Some(Running::start(command.args([PROGRAM, "job", "-c", shell])))
 }
 
-/// Starts a run as PID 1 of a PID namespace. Returns `None` if this machine does not permit that.
-fn start_as_pid_1(server: &Server, line: &str, shell: &str) -> Option<Running> {
+/// Returns a command that runs its arguments as PID 1 of a PID namespace, with its own mounts.
+/// Returns `None` if this machine does not permit that.
+pub(crate) fn container(server: &Server) -> Option<Command> {
     let unshare = || {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "--pid", "--fork"]);
@@ -40,7 +41,12 @@ fn start_as_pid_1(server: &Server, line: &str, shell: &str) -> Option<Running> {
         report_skip("no process namespace of our own is permitted");
         return None;
     }
-    let mut command = on_server(server, unshare());
+    Some(on_server(server, unshare()))
+}
+
+/// Starts a run as PID 1 of a [`container`].
+fn start_as_pid_1(server: &Server, line: &str, shell: &str) -> Option<Running> {
+    let mut command = container(server)?;
     command.arg(PROGRAM).args(line.split_whitespace());
     command.args(["-c", shell]);
     Some(Running::start(command.stdin(Stdio::piped())))

@@ -9,6 +9,7 @@ mod docs_page;
 mod earlier_releases;
 mod failovers;
 mod failures;
+mod hidepid;
 mod lease_end;
 mod listing;
 mod loss;
