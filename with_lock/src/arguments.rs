@@ -11,7 +11,7 @@ use clap::{Command, CommandFactory, Parser};
 use crate::exit::{Failure, print_diagnostic};
 use crate::manual::Manual;
 use crate::name::quoted;
-use crate::server::Server;
+use crate::redis_options::RedisOptions;
 use crate::warnings::Warnings;
 use crate::{duration, stray, usage};
 
@@ -150,7 +150,7 @@ pub(crate) struct Run {
     pub(crate) verbose: bool,
 
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub(crate) redis: RedisOptions,
 }
 
 /// Shows who holds a lock, since when, and who is waiting for it.
@@ -173,7 +173,7 @@ pub(crate) struct Status {
     pub(crate) verbose: bool,
 
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub(crate) redis: RedisOptions,
 }
 
 /// Lists the locks that are currently held, and their holders.
@@ -201,7 +201,7 @@ pub(crate) struct List {
     pub(crate) verbose: bool,
 
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub(crate) redis: RedisOptions,
 }
 
 /// Takes a lock away from one or all of its holders, so that the next waiter gets it.
@@ -233,7 +233,7 @@ pub(crate) struct Release {
     pub(crate) verbose: bool,
 
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub(crate) redis: RedisOptions,
 }
 
 /// The lock's key, given either as a positional argument or with `--key`.

@@ -11,7 +11,7 @@ use crate::report::{self, in_one_line, shortened};
 
 impl Status {
     pub(crate) async fn run(&self) -> Result<(), Failure> {
-        let client = self.server.client()?;
+        let client = self.redis.client()?;
         let (_, holders) = find(&client.locker, &self.key).await;
         let holders = holders.map_err(|error| client.explain(error))?;
         if self.json {
@@ -24,7 +24,7 @@ impl Status {
 
 impl List {
     pub(crate) async fn run(&self) -> Result<(), Failure> {
-        let client = self.server.client()?;
+        let client = self.redis.client()?;
         let locks = client.locker.list(self.prefix()).await;
         let locks = locks.map_err(|error| client.explain(error))?;
         if self.json {
@@ -44,7 +44,7 @@ impl Release {
     }
 
     async fn take_from(&self, owner: &str) -> Result<(), Failure> {
-        let client = self.server.client()?;
+        let client = self.redis.client()?;
         // There is no need to check that the key is a lock. If it is not, `force_release_owner`
         // deletes nothing.
         let (lock, holders) = find(&client.locker, &self.key).await;
@@ -69,7 +69,7 @@ impl Release {
     }
 
     async fn take_from_all(&self) -> Result<(), Failure> {
-        let client = self.server.client()?;
+        let client = self.redis.client()?;
         let explain = |error| client.explain(error);
         let members = client.quorum_members()?;
         // `force_release` deletes the key whatever it holds, so first check that it is a lock.

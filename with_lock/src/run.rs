@@ -19,7 +19,7 @@ use crate::exit::{
 use crate::job::Job;
 use crate::launcher::{self, Launch};
 use crate::processes::Group;
-use crate::server::Client;
+use crate::redis_options::Client;
 use crate::signals::{self, STOPPING, Signals};
 use crate::supervisor::{Interruption, Supervisor};
 use crate::watcher::Watcher;
@@ -59,7 +59,7 @@ impl Run {
     pub(crate) async fn run(&self) -> Result<Exit, Failure> {
         // Do this before installing signal handlers. It reads files, which can block, and Ctrl-C
         // should still work if it does.
-        let client = self.server.client_from(self.builder())?;
+        let client = self.redis.client_from(self.builder())?;
         let cannot_catch =
             |error| Failure::new(INTERNAL, format!("cannot install signal handlers: {error}"));
         let mut signals = Signals::catch_terminating().map_err(cannot_catch)?;

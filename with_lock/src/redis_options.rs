@@ -13,7 +13,7 @@ use crate::{credentials, stray};
 
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Redis")]
-pub(crate) struct Server {
+pub(crate) struct RedisOptions {
     /// The server to use: redis://HOST:PORT/DB, rediss://… for TLS, or unix://PATH. Can be
     /// repeated. A single URL can also name a whole deployment: redis+sentinel://HOST,HOST/MASTER,
     /// redis+cluster://HOST,HOST or redis+quorum://HOST,HOST,HOST
@@ -99,7 +99,7 @@ impl Client {
     }
 }
 
-impl Server {
+impl RedisOptions {
     /// Creates a locker that connects on its first request, so that acquiring the lock can retry
     /// while Redis is restarting.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
