@@ -15,7 +15,7 @@ use clap::Parser;
 use rustix::process::getpid;
 
 use crate::exit::Failure;
-use crate::script;
+use crate::shebang;
 
 /// The `argv[0]` that makes this executable run as the launcher.
 pub(crate) const NAME: &str = "redlease-launcher";
@@ -75,7 +75,7 @@ impl Launcher {
         let program = &self.launch.words[0];
         // Check the `#!` line first. With `#!/usr/bin/env`, the exec itself would succeed, and
         // env(1) would then fail with a less helpful message.
-        if let Err(failure) = script::check(program) {
+        if let Err(failure) = shebang::check(program) {
             return failure;
         }
         let error = match self.end_with_parent() {

@@ -27,7 +27,7 @@ mod redis_options;
 mod report;
 mod resumption;
 mod run;
-mod script;
+mod shebang;
 mod signals;
 mod stray;
 mod supervisor;

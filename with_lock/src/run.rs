@@ -23,7 +23,7 @@ use crate::redis_options::Client;
 use crate::signals::{self, STOPPING, Signals};
 use crate::supervisor::{Interruption, Supervisor};
 use crate::watcher::Watcher;
-use crate::{nested, operator, report, script};
+use crate::{nested, operator, report, shebang};
 
 /// The timeout for looking up the holders after we failed to acquire the lock.
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -294,7 +294,7 @@ impl Run {
         let line = self.line.as_ref().and_then(|line| line.to_str());
         if status.code() == Some(NOT_FOUND.into())
             && let Some(program) = line.and_then(|line| line.split_whitespace().next())
-            && let Err(failure) = script::check(program.as_ref())
+            && let Err(failure) = shebang::check(program.as_ref())
         {
             print_diagnostic(failure.message);
         }
