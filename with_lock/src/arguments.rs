@@ -13,7 +13,7 @@ use crate::manual::Manual;
 use crate::name::quoted;
 use crate::redis_options::RedisOptions;
 use crate::warnings::Warnings;
-use crate::{duration, stray, usage};
+use crate::{duration, stray_characters, usage};
 
 /// The action that the command line asks for.
 pub(crate) enum Task {
@@ -340,7 +340,7 @@ impl Task {
                  {form}"
             ));
         }
-        if stray::has_invisible(key) {
+        if stray_characters::has_invisible(key) {
             print_diagnostic(format_args!(
                 "warning: the key {} has a control character or a byte order mark, perhaps \
                  from a file with CRLF line endings. Without that character, it would name a \

@@ -9,7 +9,7 @@ use redlease::Credentials;
 use redlease::redis::{ConnectionInfo, IntoConnectionInfo};
 
 use crate::exit::{Failure, USAGE};
-use crate::stray;
+use crate::stray_characters;
 
 /// The size limit for a password file, in bytes. A larger file was almost certainly named by
 /// mistake.
@@ -74,10 +74,14 @@ impl Login {
     /// Describes any stray characters in the password or user name. `place` names the password's
     /// source, such as `REDIS_PASSWORD`.
     fn hint(&self, place: &str) -> Option<String> {
-        if let Some(flaw) = self.password.as_deref().and_then(stray::describe_flaw) {
+        if let Some(flaw) = self
+            .password
+            .as_deref()
+            .and_then(stray_characters::describe_flaw)
+        {
             return Some(format!("the password in {place} {flaw}"));
         }
-        let flaw = stray::describe_flaw(self.user.as_deref()?)?;
+        let flaw = stray_characters::describe_flaw(self.user.as_deref()?)?;
         Some(format!("the user name {flaw}"))
     }
 }

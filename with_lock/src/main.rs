@@ -29,7 +29,7 @@ mod resumption;
 mod run;
 mod shebang;
 mod signals;
-mod stray;
+mod stray_characters;
 mod supervisor;
 mod tree;
 mod usage;

@@ -9,7 +9,7 @@ use redlease::{Builder, Credentials, Error, Locker};
 
 use crate::deployment_url::{DeploymentUrl, Kind};
 use crate::exit::{Failure, USAGE};
-use crate::{credentials, stray};
+use crate::{credentials, stray_characters};
 
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Redis")]
@@ -167,7 +167,7 @@ impl RedisOptions {
         let flaw = urls.iter().find_map(|url| describe_url_flaw(url));
         let hint = if self.urls.is_empty() {
             // Quotes may surround the whole list rather than a single URL.
-            let flaw = stray::describe_flaw(&urls.join(" ")).or(flaw);
+            let flaw = stray_characters::describe_flaw(&urls.join(" ")).or(flaw);
             flaw.map(|flaw| format!("REDIS_URL {flaw}"))
         } else if urls.iter().any(|url| is_url_list(url)) {
             Some("repeat --url for each server, instead of separating URLs with spaces".to_owned())
@@ -210,7 +210,7 @@ impl RedisOptions {
         }
         let urls: Vec<String> = variable.split_whitespace().map(str::to_owned).collect();
         if urls.len() > 1 && !is_url_list(variable) {
-            let flaw = stray::describe_flaw(variable).unwrap_or(
+            let flaw = stray_characters::describe_flaw(variable).unwrap_or(
                 "contains whitespace, but is not a list of URLs: write a space inside a URL as \
                  %20, and start each URL in a list with a scheme such as redis://",
             );
@@ -266,14 +266,15 @@ fn is_url_list(text: &str) -> bool {
     words.len() > 1 && words.iter().all(is_url)
 }
 
-/// Like [`stray::describe_flaw`], but also reports whitespace where a URL cannot have any.
+/// Like [`stray_characters::describe_flaw`], but also reports whitespace where a URL cannot have
+/// any.
 fn describe_url_flaw(url: &str) -> Option<&'static str> {
     // Spaces are allowed in credentials, in a socket path, and around the commas between hosts.
     let after_credentials = url.rsplit('@').next().unwrap_or_default();
     let mut parts = after_credentials.split(',').map(str::trim);
     let has_whitespace = parts.any(|part| part.contains(char::is_whitespace));
     let is_misplaced = has_whitespace && url.into_connection_info().is_err();
-    stray::describe_flaw(url).or(is_misplaced.then_some("contains whitespace"))
+    stray_characters::describe_flaw(url).or(is_misplaced.then_some("contains whitespace"))
 }
 
 fn with_credentials(builder: Builder, credentials: Option<Credentials>) -> Builder {
