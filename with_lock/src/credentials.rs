@@ -8,8 +8,8 @@ use std::path::Path;
 use redlease::Credentials;
 use redlease::redis::{ConnectionInfo, IntoConnectionInfo};
 
+use crate::command_line::stray_characters;
 use crate::exit::{Failure, USAGE};
-use crate::stray_characters;
 
 /// The size limit for a password file, in bytes. A larger file was almost certainly named by
 /// mistake.

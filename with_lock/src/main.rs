@@ -8,17 +8,15 @@
 #[cfg(not(unix))]
 compile_error!("with_lock only runs on Unix, because it needs signals and process groups");
 
-mod arguments;
 mod channel;
 mod children;
+mod command_line;
 mod credentials;
 mod deployment_url;
-mod duration;
 mod exit;
 mod heartbeat;
 mod job;
 mod launcher;
-mod manual;
 mod name;
 mod nested;
 mod operator;
@@ -29,10 +27,8 @@ mod resumption;
 mod run;
 mod shebang;
 mod signals;
-mod stray_characters;
 mod supervisor;
 mod tree;
-mod usage;
 mod warnings;
 mod watcher;
 
@@ -42,7 +38,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGPIPE, SIGTERM};
 
-use crate::arguments::{Run, Task};
+use crate::command_line::arguments::{self, Run, Task};
 use crate::exit::{Failure, INTERNAL, check_output, print_diagnostic};
 use crate::launcher::Launcher;
 use crate::run::Exit;

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use redlease::redis::RedisError;
 use redlease::{Error, Holders, Holds, Lock, Locker};
 
-use crate::arguments::{List, Release, Status};
+use crate::command_line::arguments::{List, Release, Status};
 use crate::exit::{Failure, REFUSED, check_output, print_diagnostic};
 use crate::report::{self, in_one_line, shortened};
 

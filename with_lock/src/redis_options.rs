@@ -7,9 +7,10 @@ use clap::Args;
 use redlease::redis::{ErrorKind, IntoConnectionInfo, RedisError, parse_redis_url};
 use redlease::{Builder, Credentials, Error, Locker};
 
+use crate::command_line::stray_characters;
+use crate::credentials;
 use crate::deployment_url::{DeploymentUrl, Kind};
 use crate::exit::{Failure, USAGE};
-use crate::{credentials, stray_characters};
 
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Redis")]
@@ -229,7 +230,8 @@ impl RedisOptions {
         let read = |option: &str, file: &std::path::Path| {
             std::fs::read(file).map_err(|error| {
                 let message = format!("the file given to {option} cannot be read: {error}");
-                Failure::new(USAGE, message).with_hint(crate::usage::pem_hint(file.as_os_str()))
+                Failure::new(USAGE, message)
+                    .with_hint(crate::command_line::usage::pem_hint(file.as_os_str()))
             })
         };
         if let Some(authorities) = &self.tls_ca {

@@ -10,8 +10,8 @@ use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use crate::arguments::Run;
 use crate::children::Children;
+use crate::command_line::arguments::Run;
 use crate::exit::{
     Failure, INTERNAL, LOST, NOT_ACQUIRED, NOT_FOUND, USAGE, join_sentences, print_diagnostic,
     with_causes,

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::channel::{Channel, Report};
 use crate::children::Children;
-use crate::duration;
+use crate::command_line::duration;
 use crate::exit::print_diagnostic;
 use crate::heartbeat::{Heartbeat, min_silence};
 use crate::launcher::Launch;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory, Parser};
 
+use crate::command_line::manual::Manual;
+use crate::command_line::{duration, stray_characters, usage};
 use crate::exit::{Failure, print_diagnostic};
-use crate::manual::Manual;
 use crate::name::quoted;
 use crate::redis_options::RedisOptions;
 use crate::warnings::Warnings;
-use crate::{duration, stray_characters, usage};
 
 /// The action that the command line asks for.
 pub(crate) enum Task {
