@@ -11,8 +11,7 @@ compile_error!("with_lock only runs on Unix, because it needs signals and proces
 mod channel;
 mod children;
 mod command_line;
-mod credentials;
-mod deployment_url;
+mod connecting;
 mod exit;
 mod heartbeat;
 mod job;
@@ -21,7 +20,6 @@ mod name;
 mod nested;
 mod operator;
 mod processes;
-mod redis_options;
 mod report;
 mod resumption;
 mod run;

@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::children::Children;
 use crate::command_line::arguments::Run;
+use crate::connecting::redis_options::Client;
 use crate::exit::{
     Failure, INTERNAL, LOST, NOT_ACQUIRED, NOT_FOUND, USAGE, join_sentences, print_diagnostic,
     with_causes,
@@ -19,7 +20,6 @@ use crate::exit::{
 use crate::job::Job;
 use crate::launcher::{self, Launch};
 use crate::processes::Group;
-use crate::redis_options::Client;
 use crate::signals::{self, STOPPING, Signals};
 use crate::supervisor::{Interruption, Supervisor};
 use crate::watcher::Watcher;

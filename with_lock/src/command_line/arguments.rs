@@ -10,9 +10,9 @@ use clap::{Command, CommandFactory, Parser};
 
 use crate::command_line::manual::Manual;
 use crate::command_line::{duration, stray_characters, usage};
+use crate::connecting::redis_options::RedisOptions;
 use crate::exit::{Failure, print_diagnostic};
 use crate::name::quoted;
-use crate::redis_options::RedisOptions;
 use crate::warnings::Warnings;
 
 /// The action that the command line asks for.

@@ -8,8 +8,8 @@ use redlease::redis::{ErrorKind, IntoConnectionInfo, RedisError, parse_redis_url
 use redlease::{Builder, Credentials, Error, Locker};
 
 use crate::command_line::stray_characters;
-use crate::credentials;
-use crate::deployment_url::{DeploymentUrl, Kind};
+use crate::connecting::credentials;
+use crate::connecting::deployment_url::{DeploymentUrl, Kind};
 use crate::exit::{Failure, USAGE};
 
 #[derive(Args, Debug)]
