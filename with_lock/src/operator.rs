@@ -7,7 +7,7 @@ use redlease::{Error, Holders, Holds, Lock, Locker};
 
 use crate::command_line::arguments::{List, Release, Status};
 use crate::exit::{Failure, REFUSED, check_output, print_diagnostic};
-use crate::report::{self, in_one_line, shortened};
+use crate::output::report::{self, in_one_line, shortened};
 
 impl Status {
     pub(crate) async fn run(&self) -> Result<(), Failure> {

@@ -19,11 +19,12 @@ use crate::exit::{
 };
 use crate::job::Job;
 use crate::launcher::{self, Launch};
+use crate::output::report;
 use crate::processes::Group;
 use crate::signals::{self, STOPPING, Signals};
 use crate::supervisor::{Interruption, Supervisor};
 use crate::watcher::Watcher;
-use crate::{nested, operator, report, shebang};
+use crate::{nested, operator, shebang};
 
 /// The timeout for looking up the holders after we failed to acquire the lock.
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::exit::print_diagnostic;
 use crate::heartbeat::{Heartbeat, min_silence};
 use crate::job::{Change, Job};
-use crate::name::quoted;
+use crate::output::name::quoted;
 use crate::processes::Group;
 use crate::resumption::Resumption;
 use crate::signals::{STOPPING, Signals};

@@ -12,8 +12,8 @@ use crate::command_line::manual::Manual;
 use crate::command_line::{duration, stray_characters, usage};
 use crate::connecting::redis_options::RedisOptions;
 use crate::exit::{Failure, print_diagnostic};
-use crate::name::quoted;
-use crate::warnings::Warnings;
+use crate::output::name::quoted;
+use crate::output::warnings::Warnings;
 
 /// The action that the command line asks for.
 pub(crate) enum Task {
