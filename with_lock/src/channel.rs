@@ -24,7 +24,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::heartbeat::Heartbeat;
-use crate::tree::parse_pid;
+use crate::system::tree::parse_pid;
 
 /// Enough bytes for all unread reports. The watcher only sends a few while with_lock is stopped.
 const MAX_UNREAD: usize = 1024;

@@ -10,11 +10,12 @@ use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::channel::{Channel, Report};
-use crate::children::Children;
 use crate::heartbeat::Heartbeat;
-use crate::processes::Processes;
+use crate::nested;
+use crate::system::children::Children;
+use crate::system::processes::Processes;
+use crate::system::{signals, tree};
 use crate::watcher::{POLL_INTERVAL, Watcher};
-use crate::{nested, signals, tree};
 
 /// How long processes get to restore the terminal and suspend themselves after Ctrl-Z, before we
 /// send `SIGSTOP`.

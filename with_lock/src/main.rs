@@ -9,7 +9,6 @@
 compile_error!("with_lock only runs on Unix, because it needs signals and process groups");
 
 mod channel;
-mod children;
 mod command_line;
 mod connecting;
 mod exit;
@@ -19,13 +18,11 @@ mod launcher;
 mod nested;
 mod operator;
 mod output;
-mod processes;
 mod resumption;
 mod run;
 mod shebang;
-mod signals;
 mod supervisor;
-mod tree;
+mod system;
 mod watcher;
 
 use std::ffi::OsString;
@@ -38,13 +35,14 @@ use crate::command_line::arguments::{self, Run, Task};
 use crate::exit::{Failure, INTERNAL, check_output, print_diagnostic};
 use crate::launcher::Launcher;
 use crate::run::Exit;
+use crate::system::processes::WATCHER;
 use crate::watcher::Watcher;
 
 fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     let ended = match words.first().and_then(|name| name.to_str()) {
         Some(launcher::NAME) => Err(Launcher::parse_from(words).become_command()),
-        Some(processes::WATCHER) => block_on(watch(Watcher::parse_from(words))),
+        Some(WATCHER) => block_on(watch(Watcher::parse_from(words))),
         _ => Task::parse(words).and_then(|task| block_on(do_task(task))),
     };
     let status = match ended {

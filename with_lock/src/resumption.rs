@@ -14,9 +14,9 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
-use crate::processes::Processes;
-use crate::signals;
-use crate::tree::{self, Process, State};
+use crate::system::processes::Processes;
+use crate::system::signals;
+use crate::system::tree::{self, Process, State};
 
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(250);

@@ -10,7 +10,6 @@ use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use crate::children::Children;
 use crate::command_line::arguments::Run;
 use crate::connecting::redis_options::Client;
 use crate::exit::{
@@ -20,9 +19,10 @@ use crate::exit::{
 use crate::job::Job;
 use crate::launcher::{self, Launch};
 use crate::output::report;
-use crate::processes::Group;
-use crate::signals::{self, STOPPING, Signals};
 use crate::supervisor::{Interruption, Supervisor};
+use crate::system::children::Children;
+use crate::system::processes::Group;
+use crate::system::signals::{self, STOPPING, Signals};
 use crate::watcher::Watcher;
 use crate::{nested, operator, shebang};
 

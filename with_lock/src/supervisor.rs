@@ -15,9 +15,9 @@ use crate::exit::print_diagnostic;
 use crate::heartbeat::{Heartbeat, min_silence};
 use crate::job::{Change, Job};
 use crate::output::name::quoted;
-use crate::processes::Group;
 use crate::resumption::Resumption;
-use crate::signals::{STOPPING, Signals};
+use crate::system::processes::Group;
+use crate::system::signals::{STOPPING, Signals};
 use crate::watcher::POLL_INTERVAL;
 
 /// How long to wait for tokio to deliver signals that the process has already received.

@@ -25,14 +25,14 @@ use rustix::process::{Pid, Signal, getpid, getppid, kill_process, setsid};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::channel::{Channel, Report};
-use crate::children::Children;
 use crate::command_line::duration;
 use crate::exit::print_diagnostic;
 use crate::heartbeat::{Heartbeat, min_silence};
 use crate::launcher::Launch;
-use crate::processes::{Group, Processes, WATCHER};
-use crate::signals::{self, STOPPING, Signals};
-use crate::tree::{self, State};
+use crate::system::children::Children;
+use crate::system::processes::{Group, Processes, WATCHER};
+use crate::system::signals::{self, STOPPING, Signals};
+use crate::system::tree::{self, State};
 
 /// How often to poll the job's processes when we cannot be notified of a change.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -22,7 +22,7 @@ use rustix::process::{
 };
 use rustix::termios::tcgetpgrp;
 
-use crate::tree::{self, Process, State};
+use crate::system::tree::{self, Process, State};
 
 /// The watcher's process name. It does not contain "with_lock", so that `pkill with_lock` leaves
 /// the watcher alive to clean up.
