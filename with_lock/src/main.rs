@@ -1,29 +1,22 @@
 //! Runs a command while holding a distributed lock on Redis. See `--help` for the usage.
 //!
-//! The same executable also runs as two helper processes, the [`watcher`] and the [`launcher`].
-//! `argv[0]` selects the role.
+//! The same executable also runs as two helper processes, the [watcher](supervision::watcher) and
+//! the [launcher]. `argv[0]` selects the role.
 
 #![forbid(unsafe_code)]
 
 #[cfg(not(unix))]
 compile_error!("with_lock only runs on Unix, because it needs signals and process groups");
 
-mod channel;
 mod command_line;
 mod connecting;
 mod exit;
-mod heartbeat;
-mod job;
-mod launcher;
 mod nested;
 mod operator;
 mod output;
-mod resumption;
 mod run;
-mod shebang;
-mod supervisor;
+mod supervision;
 mod system;
-mod watcher;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -33,10 +26,10 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGPIPE, SIGTERM};
 
 use crate::command_line::arguments::{self, Run, Task};
 use crate::exit::{Failure, INTERNAL, check_output, print_diagnostic};
-use crate::launcher::Launcher;
 use crate::run::Exit;
+use crate::supervision::launcher::{self, Launcher};
+use crate::supervision::watcher::Watcher;
 use crate::system::processes::WATCHER;
-use crate::watcher::Watcher;
 
 fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();

@@ -16,15 +16,16 @@ use crate::exit::{
     Failure, INTERNAL, LOST, NOT_ACQUIRED, NOT_FOUND, USAGE, join_sentences, print_diagnostic,
     with_causes,
 };
-use crate::job::Job;
-use crate::launcher::{self, Launch};
 use crate::output::report;
-use crate::supervisor::{Interruption, Supervisor};
+use crate::supervision::job::Job;
+use crate::supervision::launcher::{self, Launch};
+use crate::supervision::shebang;
+use crate::supervision::supervisor::{Interruption, Supervisor};
+use crate::supervision::watcher::Watcher;
 use crate::system::children::Children;
 use crate::system::processes::Group;
 use crate::system::signals::{self, STOPPING, Signals};
-use crate::watcher::Watcher;
-use crate::{nested, operator, shebang};
+use crate::{nested, operator};
 
 /// The timeout for looking up the holders after we failed to acquire the lock.
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,5 +1,5 @@
 //! with_lock's handle to the job, which is the command and every process that it starts. The job
-//! runs under a [watcher](crate::watcher).
+//! runs under a [watcher](crate::supervision::watcher).
 
 use std::io;
 use std::process::ExitStatus;
@@ -9,13 +9,13 @@ use redlease::LockGuard;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::channel::{Channel, Report};
-use crate::heartbeat::Heartbeat;
 use crate::nested;
+use crate::supervision::channel::{Channel, Report};
+use crate::supervision::heartbeat::Heartbeat;
+use crate::supervision::watcher::{POLL_INTERVAL, Watcher};
 use crate::system::children::Children;
 use crate::system::processes::Processes;
 use crate::system::{signals, tree};
-use crate::watcher::{POLL_INTERVAL, Watcher};
 
 /// How long processes get to restore the terminal and suspend themselves after Ctrl-Z, before we
 /// send `SIGSTOP`.

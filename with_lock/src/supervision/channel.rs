@@ -23,7 +23,7 @@ use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
-use crate::heartbeat::Heartbeat;
+use crate::supervision::heartbeat::Heartbeat;
 use crate::system::tree::parse_pid;
 
 /// Enough bytes for all unread reports. The watcher only sends a few while with_lock is stopped.

@@ -15,7 +15,7 @@ use clap::Parser;
 use rustix::process::getpid;
 
 use crate::exit::Failure;
-use crate::shebang;
+use crate::supervision::shebang;
 
 /// The `argv[0]` that makes this executable run as the launcher.
 pub(crate) const NAME: &str = "redlease-launcher";

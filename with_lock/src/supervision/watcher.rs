@@ -24,11 +24,11 @@ use clap::{Parser, ValueEnum};
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process, setsid};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::channel::{Channel, Report};
 use crate::command_line::duration;
 use crate::exit::print_diagnostic;
-use crate::heartbeat::{Heartbeat, min_silence};
-use crate::launcher::Launch;
+use crate::supervision::channel::{Channel, Report};
+use crate::supervision::heartbeat::{Heartbeat, min_silence};
+use crate::supervision::launcher::Launch;
 use crate::system::children::Children;
 use crate::system::processes::{Group, Processes, WATCHER};
 use crate::system::signals::{self, STOPPING, Signals};

@@ -12,13 +12,13 @@ use rustix::process::{Signal, getpid, kill_process};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::exit::print_diagnostic;
-use crate::heartbeat::{Heartbeat, min_silence};
-use crate::job::{Change, Job};
 use crate::output::name::quoted;
-use crate::resumption::Resumption;
+use crate::supervision::heartbeat::{Heartbeat, min_silence};
+use crate::supervision::job::{Change, Job};
+use crate::supervision::resumption::Resumption;
+use crate::supervision::watcher::POLL_INTERVAL;
 use crate::system::processes::Group;
 use crate::system::signals::{STOPPING, Signals};
-use crate::watcher::POLL_INTERVAL;
 
 /// How long to wait for tokio to deliver signals that the process has already received.
 const SIGNAL_DELIVERY: Duration = Duration::from_millis(1);
