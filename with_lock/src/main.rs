@@ -11,12 +11,10 @@ compile_error!("with_lock only runs on Unix, because it needs signals and proces
 mod command_line;
 mod connecting;
 mod exit;
-mod nested;
-mod operator;
 mod output;
-mod run;
 mod supervision;
 mod system;
+mod tasks;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -26,10 +24,10 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGPIPE, SIGTERM};
 
 use crate::command_line::arguments::{self, Run, Task};
 use crate::exit::{Failure, INTERNAL, check_output, print_diagnostic};
-use crate::run::Exit;
 use crate::supervision::launcher::{self, Launcher};
 use crate::supervision::watcher::Watcher;
 use crate::system::processes::WATCHER;
+use crate::tasks::run::Exit;
 
 fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();

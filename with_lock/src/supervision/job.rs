@@ -9,13 +9,13 @@ use redlease::LockGuard;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::nested;
 use crate::supervision::channel::{Channel, Report};
 use crate::supervision::heartbeat::Heartbeat;
 use crate::supervision::watcher::{POLL_INTERVAL, Watcher};
 use crate::system::children::Children;
 use crate::system::processes::Processes;
 use crate::system::{signals, tree};
+use crate::tasks::nested;
 
 /// How long processes get to restore the terminal and suspend themselves after Ctrl-Z, before we
 /// send `SIGSTOP`.

@@ -25,7 +25,7 @@ use crate::supervision::watcher::Watcher;
 use crate::system::children::Children;
 use crate::system::processes::Group;
 use crate::system::signals::{self, STOPPING, Signals};
-use crate::{nested, operator};
+use crate::tasks::{nested, operator};
 
 /// The timeout for looking up the holders after we failed to acquire the lock.
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(1);

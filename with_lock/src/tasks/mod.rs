@@ -1,0 +1,5 @@
+//! The things that with_lock can be asked to do with a lock.
+
+pub(crate) mod nested;
+pub(crate) mod operator;
+pub(crate) mod run;
