@@ -283,8 +283,8 @@ impl<'a> Supervisor<'a> {
 
     /// Returns a function for a scan to call, which sends the heartbeats that become due.
     ///
-    /// It only sends those that let the job run. We cannot act on the end of the lease in the middle
-    /// of a scan, so the watcher has to.
+    /// It only sends those that let the job run. We cannot act on the end of the lease in the
+    /// middle of a scan, so the watcher has to.
     fn keep_alive(&self) -> impl FnMut() {
         let mut due = self.next_heartbeat;
         move || {

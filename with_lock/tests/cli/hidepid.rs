@@ -17,8 +17,8 @@ const SETUP: &str = r#"
     install -m 111 /bin/sh hidden-sh &&
     exec setpriv --bounding-set=-all --inh-caps=-all "$@""#;
 
-/// Prints `SIGTERM` and `SIGINT` when it receives them, and exits after `SIGUSR1`. It first prints whether it is
-/// hidden from other processes.
+/// Prints `SIGTERM` and `SIGINT` when it receives them, and exits after `SIGUSR1`. It first prints
+/// whether it is hidden from other processes.
 const WORKER: &str = r#"
     for signal in TERM INT; do trap "echo $signal" $signal; done
     trap 'echo >continued' CONT

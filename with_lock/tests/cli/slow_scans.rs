@@ -1,5 +1,5 @@
-//! A host on which a scan of `/proc` takes longer than the watcher waits for a heartbeat. Instead of
-//! thousands of processes, it has a few whose files are slow to open.
+//! A host on which a scan of `/proc` takes longer than the watcher waits for a heartbeat. Instead
+//! of thousands of processes, it has a few whose files are slow to open.
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 
@@ -12,15 +12,16 @@ use testkit::{Server, eventually_blocking};
 use crate::common::{Running, ask, shared_library, state, with_lock};
 
 /// Replaces the C library's `open64`. If `./proc/PID/stat` exists, opening `/proc/PID/stat` takes
-/// 100 ms, and appends a byte to the file `delays`.
+/// 100 ms, and appends the name of the program to the file `delays`.
 const SLOW_OPEN: &str = r#"
     #include <fcntl.h>
     #include <string.h>
     #include <unistd.h>
+    extern char *program_invocation_short_name;
     int open64(const char *path, int flags, int mode) {
         if (strncmp(path, "/proc/", 6) == 0 && access(path + 1, F_OK) == 0) {
             int delays = openat(AT_FDCWD, "delays", O_WRONLY | O_CREAT | O_APPEND, 0600);
-            write(delays, ".", 1);
+            write(delays, program_invocation_short_name, strlen(program_invocation_short_name));
             close(delays);
             usleep(100000);
         }
@@ -89,7 +90,7 @@ impl Scene {
             self.count("log", "step") >= steps_before + 50
         });
         assert!(
-            self.count("delays", ".") >= CROWD,
+            self.count("delays", "with_lock") >= CROWD,
             "the scans should have been slow"
         );
     }
@@ -127,7 +128,7 @@ fn a_resumed_job_is_not_suspended_again() {
     eventually_blocking("the job is suspended", || scene.is_suspended());
     eventually_blocking("the key expires", || !scene.server.exists("job"));
     eventually_blocking("the watcher has finished its first scan", || {
-        scene.count("delays", ".") > CROWD
+        scene.count("delays", "watcher") > CROWD
     });
     scene.running.signal(Signal::CONT);
     // The loss and the watcher's report each lead to a scan and a `SIGCONT`.
@@ -145,12 +146,11 @@ fn p1_a_job_is_not_resumed_if_the_lock_is_lost_during_the_scan() {
     scene.running.signal(Signal::HUP);
     // The first scan is for `SIGHUP`, and the second for `SIGCONT`.
     eventually_blocking("the second scan has begun", || {
-        scene.count("delays", ".") > CROWD
+        scene.count("delays", "with_lock") > CROWD
     });
     let _: () = ask(&scene.server, "DEL job");
-    // The watcher accounts for two scans.
-    eventually_blocking("with_lock has begun its third scan", || {
-        scene.count("delays", ".") > 4 * CROWD
+    eventually_blocking("with_lock is halfway through its next scan", || {
+        scene.count("delays", "with_lock") > 2 * CROWD + CROWD / 2
     });
     assert_eq!(
         scene.count("log", "continued"),
