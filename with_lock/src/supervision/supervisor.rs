@@ -39,8 +39,11 @@ pub(crate) struct Supervisor<'a> {
     signals: &'a mut Signals,
     ttl: Duration,
     next_heartbeat: Instant,
-    /// When we told the job to terminate, and how long it has to do so.
-    grace: Option<(Instant, Duration)>,
+    /// How long the job has to clean up, or zero if we are not terminating it.
+    grace: Duration,
+    /// When the job had been sent `SIGTERM` and resumed. The scans for that do not count against
+    /// its time to clean up.
+    grace_start: Option<Instant>,
     /// Advances with each heartbeat that lets the job run.
     resumption: Option<Resumption>,
     /// Whether we have forwarded a terminating signal to the job.
@@ -64,7 +67,8 @@ impl<'a> Supervisor<'a> {
             signals,
             ttl,
             next_heartbeat: Instant::now(),
-            grace: None,
+            grace: Duration::ZERO,
+            grace_start: None,
             resumption: None,
             is_signalled: false,
             leftovers_since: None,
@@ -194,13 +198,12 @@ impl<'a> Supervisor<'a> {
     /// Sends `SIGTERM` to the job, and returns whether it has exited within `grace`.
     async fn terminate(&mut self, grace: Duration) -> bool {
         // After a loss, only the grace period lets the job run while we scan for its processes.
-        self.grace = Some((Instant::now(), grace));
+        self.grace = grace;
         self.signal_job(Signal::TERM);
         self.job.processes.forget_strangers();
-        // The scan does not count against the job's time to clean up.
-        self.grace = Some((Instant::now(), grace));
         // A suspended process cannot handle the signal until it is resumed.
         self.resume();
+        self.grace_start = Some(Instant::now());
         timeout(grace, self.wait_for_all()).await.is_ok()
     }
 
@@ -275,9 +278,8 @@ impl<'a> Supervisor<'a> {
     }
 
     fn heartbeat(&self) -> Heartbeat {
-        let grace_left = self.grace.map_or(Duration::ZERO, |(since, grace)| {
-            grace.saturating_sub(since.elapsed())
-        });
+        let used = self.grace_start.map(|start| start.elapsed());
+        let grace_left = self.grace.saturating_sub(used.unwrap_or_default());
         Heartbeat::new(self.guard, self.ttl, grace_left)
     }
 

@@ -78,6 +78,16 @@ impl Scene {
         state(&self.job) == Some('T')
     }
 
+    fn lose_while_suspended(&self) {
+        self.running.signal(Signal::STOP);
+        eventually_blocking("the job is suspended", || self.is_suspended());
+        eventually_blocking("the key expires", || !self.server.exists("job"));
+        eventually_blocking("the watcher has finished its first scan", || {
+            self.count("delays", "watcher") > CROWD
+        });
+        self.running.signal(Signal::CONT);
+    }
+
     /// Waits for the job to log `event`, and for a second's worth of steps after that.
     #[track_caller]
     fn assert_runs_through(&self, event: &str) {
@@ -124,18 +134,22 @@ fn a_job_is_not_suspended_during_its_grace_period() {
 #[test]
 fn a_resumed_job_is_not_suspended_again() {
     let scene = Scene::start("--grace 1h");
-    scene.running.signal(Signal::STOP);
-    eventually_blocking("the job is suspended", || scene.is_suspended());
-    eventually_blocking("the key expires", || !scene.server.exists("job"));
-    eventually_blocking("the watcher has finished its first scan", || {
-        scene.count("delays", "watcher") > CROWD
-    });
-    scene.running.signal(Signal::CONT);
+    scene.lose_while_suspended();
     // The loss and the watcher's report each lead to a scan and a `SIGCONT`.
     eventually_blocking("the job is resumed", || !scene.is_suspended());
     eventually_blocking("the job is resumed a second time", || {
         assert!(!scene.is_suspended(), "the job must not be suspended again");
         scene.count("log", "continued") >= 2
+    });
+    assert_eq!(scene.finish(), Some(74));
+}
+
+#[test]
+fn a_suspended_job_can_clean_up_if_its_grace_period_is_shorter_than_a_scan() {
+    let scene = Scene::start("--grace 1500ms");
+    scene.lose_while_suspended();
+    eventually_blocking("the job handles SIGTERM", || {
+        scene.count("log", "signalled") > 0
     });
     assert_eq!(scene.finish(), Some(74));
 }
