@@ -11,6 +11,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd};
@@ -44,7 +45,7 @@ pub(crate) enum Report {
 /// One end of the socket.
 pub(crate) struct Channel {
     lines: Lines<BufReader<OwnedReadHalf>>,
-    writer: OwnedWriteHalf,
+    writer: Arc<OwnedWriteHalf>,
 }
 
 impl Channel {
@@ -84,6 +85,7 @@ impl Channel {
         socket.set_nonblocking(true)?;
         let (reader, writer) = UnixStream::from_std(socket)?.into_split();
         let lines = BufReader::new(reader).lines();
+        let writer = Arc::new(writer);
         Ok(Self { lines, writer })
     }
 
@@ -131,29 +133,38 @@ impl Channel {
         })
     }
 
-    /// Returns whether the watcher has reported the end of the command, in a report that
-    /// [`Self::next_report`] has not returned yet.
-    pub(crate) fn has_unread_end(&mut self) -> bool {
-        let reader = self.lines.get_mut();
-        // Ask the socket itself, because tokio only learns of new data when the runtime polls it.
-        let mut bytes = [0; MAX_UNREAD];
-        let peeked = recv(reader.get_ref().as_ref(), &mut bytes, RecvFlags::PEEK);
-        let length = peeked.map_or(0, |(length, _)| length);
-        let unread = [reader.buffer(), &bytes[..length]].concat();
-        let mut lines = unread.split(|&byte| byte == b'\n');
-        lines.any(|line| line.starts_with(b"ended "))
+    /// Returns a function that tells whether the report of the command's end is waiting in the
+    /// socket. It asks the kernel, because tokio only learns of new data when the runtime polls.
+    pub(crate) fn end_probe(&self) -> impl Fn() -> bool + Send + Sync + use<> {
+        let writer = Arc::clone(&self.writer);
+        move || {
+            let mut bytes = [0; MAX_UNREAD];
+            let peeked = recv((*writer).as_ref(), &mut bytes, RecvFlags::PEEK);
+            peeked.is_ok_and(|(length, _)| reports_end(&bytes[..length]))
+        }
+    }
+
+    /// Returns whether the report of the command's end has left the socket together with an earlier
+    /// report, and [`Self::next_report`] has not returned it yet.
+    pub(crate) fn has_buffered_end(&mut self) -> bool {
+        reports_end(self.lines.get_mut().buffer())
     }
 
     /// Sends a line without blocking. The socket can only fill up with heartbeats while the watcher
     /// is suspended, and dropping one is harmless because the next one supersedes it.
     fn send(&self, line: &str) {
-        let socket = self.writer.as_ref();
+        let socket = (*self.writer).as_ref();
         let _ = rustix::io::write(socket, format!("{line}\n").as_bytes());
     }
 
     async fn next_line(&mut self) -> Option<String> {
         self.lines.next_line().await.ok()?
     }
+}
+
+fn reports_end(reports: &[u8]) -> bool {
+    let mut lines = reports.split(|&byte| byte == b'\n');
+    lines.any(|line| line.starts_with(b"ended "))
 }
 
 #[cfg(test)]
@@ -164,14 +175,15 @@ mod tests {
     async fn the_end_of_the_command_is_seen_before_its_report_is_read() {
         let (ours, theirs) = net::UnixStream::pair().unwrap();
         let (mut ours, theirs) = (Channel::new(ours).unwrap(), Channel::new(theirs).unwrap());
+        let is_in_socket = ours.end_probe();
         theirs.send_report(&Report::Suspended);
-        assert!(!ours.has_unread_end());
+        assert!(!is_in_socket());
         theirs.send_report(&Report::CommandEnded(ExitStatus::default()));
-        assert!(ours.has_unread_end());
+        assert!(is_in_socket());
 
         // This moves the second report from the socket to the buffer.
         assert!(matches!(ours.next_report().await, Some(Report::Suspended)));
-        assert!(ours.has_unread_end());
+        assert!(ours.has_buffered_end());
         let report = ours.next_report().await;
         assert!(matches!(report, Some(Report::CommandEnded(_))));
     }

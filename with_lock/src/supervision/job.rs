@@ -78,8 +78,13 @@ impl Job {
         let Some(Report::Started(command)) = report else {
             return Err(io::Error::other("the watcher process exited unexpectedly"));
         };
+        let mut processes = Processes::new(pid, command, watcher.group);
+        processes.set_end_probe(channel.end_probe());
+        if channel.has_buffered_end() {
+            processes.note_end_of_command();
+        }
         Ok(Self {
-            processes: Processes::new(pid, command, watcher.group),
+            processes,
             children,
             channel,
             watcher: Some(pid),
@@ -114,15 +119,6 @@ impl Job {
         self.channel.send_heartbeat(heartbeat);
     }
 
-    /// Checks whether the command has ended, without waiting for [`Self::changed`] to say so. Call
-    /// this before signalling the job: the report may have been waiting for as long as with_lock
-    /// was stopped, and another process may have the command's PID by now.
-    pub(crate) fn check_command(&mut self) {
-        if self.channel.has_unread_end() {
-            self.processes.note_end_of_command();
-        }
-    }
-
     /// Waits until the command, the whole job or the watcher exits, or until the watcher reports on
     /// a suspension. Cancel safe.
     pub(crate) async fn changed(&mut self) -> Change {
@@ -140,6 +136,9 @@ impl Job {
             // We can inherit the command before we learn that the watcher has died.
             never = self.children.reap(|pid| self.processes.note_exit(pid)) => match never {},
         };
+        if self.channel.has_buffered_end() {
+            self.processes.note_end_of_command();
+        }
         match report {
             Some(Report::CommandEnded(status)) => {
                 self.processes.note_end_of_command();

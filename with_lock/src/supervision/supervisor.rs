@@ -187,7 +187,6 @@ impl<'a> Supervisor<'a> {
             return "terminated";
         }
         while !self.job.has_ended() {
-            self.job.check_command();
             self.job.processes.kill();
             self.job.processes.forget_strangers();
             let _ = timeout(POLL_INTERVAL, self.wait_for_all()).await;
@@ -199,7 +198,9 @@ impl<'a> Supervisor<'a> {
     async fn terminate(&mut self, grace: Duration) -> bool {
         // After a loss, only the grace period lets the job run while we scan for its processes.
         self.grace = grace;
-        self.signal_job(Signal::TERM);
+        self.job
+            .processes
+            .forward_signal(Signal::TERM, self.keep_alive());
         self.job.processes.forget_strangers();
         // A suspended process cannot handle the signal until it is resumed.
         self.resume();
@@ -227,7 +228,7 @@ impl<'a> Supervisor<'a> {
         if signal == Signal::CONT || STOPPING.contains(&signal) {
             return;
         }
-        self.signal_job(signal);
+        self.job.processes.forward_signal(signal, self.keep_alive());
         // These three signals are not requests to terminate. If one of them kills the command
         // anyway, `final_status` sees that in the exit status.
         if !matches!(signal, Signal::WINCH | Signal::USR1 | Signal::USR2) {
@@ -235,11 +236,6 @@ impl<'a> Supervisor<'a> {
             // A suspended process cannot handle the signal until it is resumed.
             self.resume();
         }
-    }
-
-    fn signal_job(&mut self, signal: Signal) {
-        self.job.check_command();
-        self.job.processes.forward_signal(signal, self.keep_alive());
     }
 
     /// Suspends the job and then with_lock itself, and returns once with_lock is resumed. The lock
@@ -251,7 +247,6 @@ impl<'a> Supervisor<'a> {
         if self.job.processes.group() == Group::Foreground && getsid(None) == Ok(getpgrp()) {
             return;
         }
-        self.job.check_command();
         // We send no heartbeats while the job reacts to `SIGTSTP`, so only give it that chance if
         // the watcher would step in before the lease ends.
         let is_suspended = if self.heartbeat().time_to_run(self.ttl) < min_silence(self.ttl) {
@@ -301,7 +296,6 @@ impl<'a> Supervisor<'a> {
     }
 
     fn send_heartbeat(&mut self) {
-        self.job.check_command();
         // Scan first, because the job's time to run can end during the scan.
         let may_run = !self.heartbeat().time_to_run(self.ttl).is_zero();
         let resumption = self.resumption.as_ref().filter(|_| may_run);

@@ -78,9 +78,10 @@ fn is_in_foreground() -> bool {
 /// for a heartbeat. Methods that take `keep_alive` call it before each of those files.
 pub(crate) struct Processes {
     command: Pid,
-    /// Once the command has exited, we must not signal its PID, because the PID may have been
-    /// reused.
-    has_command_ended: bool,
+    /// Whether we have been told that the command has exited.
+    is_end_noted: bool,
+    /// Returns whether the command has exited although we have not been told yet.
+    end_probe: Box<dyn Fn() -> bool + Send + Sync>,
     group: Group,
     /// The job consists of the descendants of this process.
     root: Pid,
@@ -94,7 +95,8 @@ impl Processes {
     pub(crate) fn new(watcher: Pid, command: Pid, group: Group) -> Self {
         Self {
             command,
-            has_command_ended: false,
+            is_end_noted: false,
+            end_probe: Box::new(|| false),
             group,
             root: watcher,
             excluded: Vec::new(),
@@ -107,20 +109,32 @@ impl Processes {
     }
 
     pub(crate) fn is_command(&self, pid: Pid) -> bool {
-        pid == self.command && !self.has_command_ended
+        pid == self.command && !self.has_command_ended()
     }
 
     pub(crate) fn group(&self) -> Group {
         self.group
     }
 
+    /// Once the command has exited, we must not signal its PID, because the PID may have been
+    /// reused.
+    fn has_command_ended(&self) -> bool {
+        self.is_end_noted || (self.end_probe)()
+    }
+
+    /// Sets a way to learn of the command's exit before [`Self::note_end_of_command`] is called. If
+    /// another process reaps the command, that call is late by as long as this process was stopped.
+    pub(crate) fn set_end_probe(&mut self, probe: impl Fn() -> bool + Send + Sync + 'static) {
+        self.end_probe = Box::new(probe);
+    }
+
     pub(crate) fn note_end_of_command(&mut self) {
-        self.has_command_ended = true;
+        self.is_end_noted = true;
     }
 
     /// Notes that we have reaped a process, which may be the command.
     pub(crate) fn note_exit(&mut self, pid: Pid) {
-        self.has_command_ended |= pid == self.command;
+        self.is_end_noted |= pid == self.command;
     }
 
     /// Takes over after the watcher has died. The job now consists of this process's descendants,
@@ -159,7 +173,7 @@ impl Processes {
             (Some(found), _) => !found.is_empty(),
             (None, Group::Own) => test_kill_process_group(self.command).is_ok(),
             (None, Group::Foreground | Group::Background) => {
-                !self.has_command_ended && test_kill_process(self.command).is_ok()
+                !self.has_command_ended() && test_kill_process(self.command).is_ok()
             }
         }
     }
@@ -323,7 +337,7 @@ impl Processes {
         let mut candidates = tree::read_all(pids.inspect(|_| keep_alive()));
         // With `hidepid`, `/proc` hides even our own child if it is not dumpable or has file
         // capabilities.
-        if !self.has_command_ended && !candidates.iter().any(|it| it.pid == self.command) {
+        if !candidates.iter().any(|it| it.pid == self.command) && !self.has_command_ended() {
             candidates.extend(Process::hidden(self.command, self.root));
         }
         tree::descendants(self.root, candidates, excluded)
@@ -367,13 +381,13 @@ impl Processes {
 
     /// Sends a signal to the command, and to its process group if it has its own.
     fn send_without_search(&self, signal: Signal) {
-        if !self.has_command_ended {
+        if !self.has_command_ended() {
             self.send_to(None, signal);
         }
     }
 
     fn send_to_command(&self, signal: Signal) {
-        if !self.has_command_ended {
+        if !self.has_command_ended() {
             let _ = kill_process(self.command, signal);
         }
     }

@@ -9,13 +9,13 @@ use testkit::{Server, eventually_blocking};
 use crate::common::{PROGRAM, Running, ask, write_script};
 use crate::containers::container;
 
-/// Mounts `/proc`, drops all capabilities, and runs its arguments. A process whose program it may
-/// not read is not dumpable, so `hidepid` hides it. Unlike `invisible`, `ptraceable` makes no
-/// exception for root's group.
+/// Mounts `/proc`, keeps only the capability to choose PIDs, and runs its arguments. A process
+/// whose program it may not read is not dumpable, so `hidepid` hides it. Unlike `invisible`,
+/// `ptraceable` makes no exception for root's group.
 const SETUP: &str = r#"
     mount -t proc -o hidepid=ptraceable proc /proc &&
     install -m 111 /bin/sh hidden-sh &&
-    exec setpriv --bounding-set=-all --inh-caps=-all "$@""#;
+    exec setpriv --bounding-set=-all,+sys_admin --inh-caps=-all "$@""#;
 
 /// Prints `SIGTERM` and `SIGINT` when it receives them, and exits after `SIGUSR1`. It first prints
 /// whether it is hidden from other processes.
@@ -114,6 +114,31 @@ fn p1_a_hidden_command_is_killed_if_with_lock_or_its_watcher_dies() {
         running.write("while kill -0 $(cat pid); do sleep 0.01; done; echo gone\n");
         eventually_blocking("the worker is killed", || running.line() == "gone");
     }
+}
+
+#[test]
+fn a_hidden_process_that_has_reused_the_pid_of_the_command_gets_no_signal() {
+    let server = Server::start();
+    let Some(mut running) = start_run(&server, "--ttl 1h job -- ./hidden-sh worker") else {
+        return;
+    };
+    // The command exits while with_lock cannot read the watcher's report. A second worker then
+    // takes its PID, and leads a group with the same ID.
+    running.write(
+        r#"run=$!; read command <pid; read watcher <parent.pid
+        kill -STOP $run; until grep -q 'State:.T' /proc/$run/status; do sleep 0.01; done
+        kill -USR1 $command; while kill -0 $command 2>/dev/null; do sleep 0.01; done
+        until grep -q 'State:.S' /proc/$watcher/status; do sleep 0.01; done
+        echo $((command - 1)) >/proc/sys/kernel/ns_last_pid; setsid ./hidden-sh worker &
+        "#,
+    );
+    assert_eq!(running.line(), "hidden");
+    running.write("[ $! = $command ] && echo reused || echo 'not reused'\n");
+    assert_eq!(running.line(), "reused");
+    running.write("kill -TERM $run; kill -CONT $run; wait $run; kill -USR1 $!\n");
+    let end = running.end();
+    assert_eq!((end.code, &*end.stdout), (Some(5), ""), "{end:?}");
+    assert!(!server.folder().join("continued").exists());
 }
 
 #[test]
