@@ -82,6 +82,13 @@ impl Heartbeat {
             Self::Lost { .. } => interval(ttl),
         }
     }
+
+    /// Like [`Self::time_to_next`], during a scan of `/proc`. The scans before a short grace period
+    /// can outlast it, and each of their heartbeats is only good for that period.
+    pub(crate) fn time_to_next_in_scan(self, ttl: Duration) -> Duration {
+        self.time_to_next(ttl)
+            .min(min_silence(ttl) / MISSED_HEARTBEATS)
+    }
 }
 
 /// Returns the shortest silence after which the watcher may assume that with_lock is not running.

@@ -46,7 +46,7 @@ impl Resumption {
     pub(crate) fn find(
         &self,
         processes: &Processes,
-        keep_alive: impl FnMut(),
+        keep_alive: impl Fn(),
     ) -> Option<Vec<Process>> {
         match self {
             Self::Requested => processes.find_with(keep_alive),
@@ -57,15 +57,23 @@ impl Resumption {
     }
 
     /// Takes the next step with the result of [`Self::find`], and returns `None` if that was the
-    /// last one. Only call this while the job is allowed to run.
-    pub(crate) fn advance(self, processes: &Processes, found: Option<&[Process]>) -> Option<Self> {
+    /// last one. Only call this while the job is allowed to run. A step that reads more files calls
+    /// `may_run` again for each parent.
+    pub(crate) fn advance(
+        self,
+        processes: &Processes,
+        found: Option<&[Process]>,
+        may_run: impl Fn() -> bool,
+    ) -> Option<Self> {
         let job = found.unwrap_or_default();
         let (parents, since) = match self {
             Self::Requested => {
                 processes.resume(found);
                 (parents_among(job), Instant::now())
             }
-            Self::Watching { parents, since, .. } => (resume_wrappers(&parents, job), since),
+            Self::Watching { parents, since, .. } => {
+                (resume_wrappers(&parents, job, may_run), since)
+            }
         };
         let is_done = parents.is_empty() || since.elapsed() >= MAX_WATCH;
         (!is_done).then(|| Self::Watching {
@@ -95,7 +103,7 @@ fn parents_among(job: &[Process]) -> Parents {
 
 /// Resumes each of `parents` that is stopped although its children are not. Returns the ones that
 /// still have to be watched.
-fn resume_wrappers(parents: &Parents, job: &[Process]) -> Parents {
+fn resume_wrappers(parents: &Parents, job: &[Process], may_run: impl Fn() -> bool) -> Parents {
     let mut unsettled = Parents::new();
     // Visit children first, because a wrapper's parent may be another wrapper.
     for process in job.iter().rev() {
@@ -104,7 +112,9 @@ fn resume_wrappers(parents: &Parents, job: &[Process]) -> Parents {
         };
         let children = job.iter().filter(|child| child.parent == process.pid);
         let mut children = children.map(|child| child.pid);
-        if is_stopped(process.pid) && !children.clone().any(is_stopped) {
+        if !may_run() {
+            unsettled.insert(process.pid, resumed_at);
+        } else if is_stopped(process.pid) && !children.clone().any(is_stopped) {
             let _ = kill_process(process.pid, Signal::CONT);
             unsettled.insert(process.pid, process.cpu_ticks);
         } else if children.any(|child| unsettled.contains_key(&child))

@@ -1,6 +1,7 @@
 //! Supervises the running job. The supervisor forwards signals, sends heartbeats to the watcher,
 //! and terminates the job when necessary, for example if the lock is lost.
 
+use std::cell::Cell;
 use std::os::unix::process::ExitStatusExt;
 use std::pin::pin;
 use std::process::ExitStatus;
@@ -278,27 +279,30 @@ impl<'a> Supervisor<'a> {
         Heartbeat::new(self.guard, self.ttl, grace_left)
     }
 
-    /// Returns a function for a scan to call, which sends the heartbeats that become due.
+    /// Returns a function for a scan to call, which keeps sending heartbeats.
     ///
     /// It only sends those that let the job run. We cannot act on the end of the lease in the
     /// middle of a scan, so the watcher has to.
-    fn keep_alive(&self) -> impl FnMut() {
-        let mut due = self.next_heartbeat;
+    fn keep_alive(&self) -> impl Fn() {
+        let due = Cell::new(Instant::now());
         move || {
-            if Instant::now() >= due {
+            if Instant::now() >= due.get() {
                 let heartbeat = self.heartbeat();
                 if !heartbeat.time_to_run(self.ttl).is_zero() {
                     self.job.send_heartbeat(heartbeat);
-                    due = Instant::now() + heartbeat.time_to_next(self.ttl);
+                    due.set(Instant::now() + heartbeat.time_to_next_in_scan(self.ttl));
                 }
             }
         }
     }
 
+    fn may_run(&self) -> bool {
+        !self.heartbeat().time_to_run(self.ttl).is_zero()
+    }
+
     fn send_heartbeat(&mut self) {
         // Scan first, because the job's time to run can end during the scan.
-        let may_run = !self.heartbeat().time_to_run(self.ttl).is_zero();
-        let resumption = self.resumption.as_ref().filter(|_| may_run);
+        let resumption = self.resumption.as_ref().filter(|_| self.may_run());
         let scan = resumption.map(|it| it.find(&self.job.processes, self.keep_alive()));
         let heartbeat = self.heartbeat();
         // Send the heartbeat before `SIGCONT`. Otherwise, if we were stopped in between, the watcher
@@ -309,7 +313,13 @@ impl<'a> Supervisor<'a> {
             && let Some(found) = scan
             && let Some(resumption) = self.resumption.take()
         {
-            self.resumption = resumption.advance(&self.job.processes, found.as_deref());
+            self.resumption = {
+                let keep_alive = self.keep_alive();
+                resumption.advance(&self.job.processes, found.as_deref(), || {
+                    keep_alive();
+                    self.may_run()
+                })
+            };
         }
         if let Some(resumption) = &self.resumption {
             pause = pause.min(resumption.pause());

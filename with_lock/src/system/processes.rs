@@ -146,7 +146,7 @@ impl Processes {
 
     /// Returns the processes that are outside the job now, or `None` if scans already skip them or
     /// we cannot list them.
-    pub(crate) fn find_strangers(&self, keep_alive: impl FnMut()) -> Option<HashSet<Pid>> {
+    pub(crate) fn find_strangers(&self, keep_alive: impl Fn()) -> Option<HashSet<Pid>> {
         if !self.strangers.is_empty() {
             return None;
         }
@@ -186,7 +186,7 @@ impl Processes {
 
     /// Returns the PID of one of the job's processes, or `None` if there are none or we cannot list
     /// them.
-    pub(crate) fn first(&self, keep_alive: impl FnMut()) -> Option<Pid> {
+    pub(crate) fn first(&self, keep_alive: impl Fn()) -> Option<Pid> {
         Some(self.find_with(keep_alive)?.first()?.pid)
     }
 
@@ -226,7 +226,7 @@ impl Processes {
 
     /// Forwards a signal to the job, skipping processes that already receive it from the terminal
     /// or from a nested with_lock.
-    pub(crate) fn forward_signal(&self, signal: Signal, keep_alive: impl FnMut()) {
+    pub(crate) fn forward_signal(&self, signal: Signal, keep_alive: impl Fn()) {
         // Only the command gets these two. Their meaning is application-specific, and they would
         // kill any child that has no handler for them.
         if matches!(signal, Signal::USR1 | Signal::USR2) {
@@ -301,7 +301,7 @@ impl Processes {
     }
 
     /// Returns those of `pids` that are still part of the job, with parents before their children.
-    pub(crate) fn find_among(&self, pids: &[Pid], keep_alive: impl FnMut()) -> Vec<Process> {
+    pub(crate) fn find_among(&self, pids: &[Pid], keep_alive: impl Fn()) -> Vec<Process> {
         self.scan(pids.iter().copied(), |_| false, keep_alive)
     }
 
@@ -312,7 +312,7 @@ impl Processes {
     }
 
     /// Like [`Self::find`], but calls `keep_alive` during the scan.
-    pub(crate) fn find_with(&self, keep_alive: impl FnMut()) -> Option<Vec<Process>> {
+    pub(crate) fn find_with(&self, keep_alive: impl Fn()) -> Option<Vec<Process>> {
         self.find_except(|_| false, keep_alive)
     }
 
@@ -320,7 +320,7 @@ impl Processes {
     fn find_except(
         &self,
         skipped: impl Fn(Pid) -> bool,
-        keep_alive: impl FnMut(),
+        keep_alive: impl Fn(),
     ) -> Option<Vec<Process>> {
         let candidates = tree::all_pids()?.filter(|pid| !self.strangers.contains(pid));
         let excluded = |pid| self.excluded.contains(&pid) || skipped(pid);
@@ -332,7 +332,7 @@ impl Processes {
         &self,
         pids: impl Iterator<Item = Pid>,
         excluded: impl Fn(Pid) -> bool,
-        mut keep_alive: impl FnMut(),
+        keep_alive: impl Fn(),
     ) -> Vec<Process> {
         let mut candidates = tree::read_all(pids.inspect(|_| keep_alive()));
         // With `hidepid`, `/proc` hides even our own child if it is not dumpable or has file
@@ -340,7 +340,11 @@ impl Processes {
         if !candidates.iter().any(|it| it.pid == self.command) && !self.has_command_ended() {
             candidates.extend(Process::hidden(self.command, self.root));
         }
-        tree::descendants(self.root, candidates, excluded)
+        // The job itself may have thousands of processes.
+        tree::descendants(self.root, candidates, |pid| {
+            keep_alive();
+            excluded(pid)
+        })
     }
 
     /// Sends a signal to the processes in `found`. If we cannot list processes, `found` is `None`,

@@ -27,9 +27,9 @@ const SLOW_OPEN: &str = r#"
         }
         return openat(AT_FDCWD, path, flags, mode);
     }"#;
-/// With this many slow processes, a scan takes 2 s. The watcher waits for at most half of the TTL.
+/// With this many slow processes, a scan takes 2 s. The watcher waits for at most half of the TTL,
+/// which is 3 s in most of these tests.
 const CROWD: usize = 20;
-const TTL: &str = "--ttl 3s";
 
 /// Takes steps until the file `done` exists or its directory is removed.
 const JOB: &str = r#"
@@ -52,7 +52,7 @@ impl Scene {
     fn start(options: &str) -> Self {
         let server = Server::start();
         let folder = server.folder();
-        let mut command = with_lock(&server, &format!("{TTL} {options} job -- bash -c"));
+        let mut command = with_lock(&server, &format!("{options} job -- bash -c"));
         command.env("LD_PRELOAD", shared_library(folder, SLOW_OPEN));
         let mut running = Running::start(command.arg(JOB).current_dir(folder));
         let job = running.line();
@@ -115,7 +115,7 @@ impl Scene {
 
 #[test]
 fn forwarding_a_signal_does_not_suspend_the_job() {
-    let scene = Scene::start("");
+    let scene = Scene::start("--ttl 3s");
     scene.running.signal(Signal::HUP);
     scene.assert_runs_through("continued");
     assert_eq!(scene.count("log", "signalled"), 1);
@@ -124,7 +124,7 @@ fn forwarding_a_signal_does_not_suspend_the_job() {
 
 #[test]
 fn a_job_is_not_suspended_during_its_grace_period() {
-    let scene = Scene::start("--grace 1h");
+    let scene = Scene::start("--ttl 3s --grace 1h");
     let _: () = ask(&scene.server, "DEL job");
     scene.assert_runs_through("continued");
     assert_eq!(scene.count("log", "signalled"), 1);
@@ -132,8 +132,20 @@ fn a_job_is_not_suspended_during_its_grace_period() {
 }
 
 #[test]
+fn a_job_is_not_suspended_before_a_short_grace_period() {
+    // Regular heartbeats would be 1 s apart.
+    let scene = Scene::start("--ttl 10s --grace 700ms");
+    let _: () = ask(&scene.server, "DEL job");
+    eventually_blocking("with_lock has almost finished its second scan", || {
+        assert!(!scene.is_suspended(), "the job must not be suspended");
+        scene.count("delays", "with_lock") >= 2 * CROWD - 2
+    });
+    assert_eq!(scene.finish(), Some(74));
+}
+
+#[test]
 fn a_resumed_job_is_not_suspended_again() {
-    let scene = Scene::start("--grace 1h");
+    let scene = Scene::start("--ttl 3s --grace 1h");
     scene.lose_while_suspended();
     // The loss and the watcher's report each lead to a scan and a `SIGCONT`.
     eventually_blocking("the job is resumed", || !scene.is_suspended());
@@ -146,7 +158,7 @@ fn a_resumed_job_is_not_suspended_again() {
 
 #[test]
 fn a_suspended_job_can_clean_up_if_its_grace_period_is_shorter_than_a_scan() {
-    let scene = Scene::start("--grace 1500ms");
+    let scene = Scene::start("--ttl 3s --grace 1500ms");
     scene.lose_while_suspended();
     eventually_blocking("the job handles SIGTERM", || {
         scene.count("log", "signalled") > 0
@@ -156,7 +168,7 @@ fn a_suspended_job_can_clean_up_if_its_grace_period_is_shorter_than_a_scan() {
 
 #[test]
 fn p1_a_job_is_not_resumed_if_the_lock_is_lost_during_the_scan() {
-    let scene = Scene::start("--grace 0");
+    let scene = Scene::start("--ttl 3s --grace 0");
     scene.running.signal(Signal::HUP);
     // The first scan is for `SIGHUP`, and the second for `SIGCONT`.
     eventually_blocking("the second scan has begun", || {
