@@ -119,7 +119,7 @@ fn p1_a_hidden_command_is_killed_if_with_lock_or_its_watcher_dies() {
 #[test]
 fn a_hidden_process_that_has_reused_the_pid_of_the_command_gets_no_signal() {
     let server = Server::start();
-    let Some(mut running) = start_run(&server, "--ttl 1h job -- ./hidden-sh worker") else {
+    let Some(mut running) = start_run(&server, "--ttl 3s job -- ./hidden-sh worker") else {
         return;
     };
     // The command exits while with_lock cannot read the watcher's report. A second worker then
@@ -135,7 +135,9 @@ fn a_hidden_process_that_has_reused_the_pid_of_the_command_gets_no_signal() {
     assert_eq!(running.line(), "hidden");
     running.write("[ $! = $command ] && echo reused || echo 'not reused'\n");
     assert_eq!(running.line(), "reused");
-    running.write("kill -TERM $run; kill -CONT $run; wait $run; kill -USR1 $!\n");
+    // with_lock acts on a loss before it reads any report.
+    eventually_blocking("the key expires", || !server.exists("job"));
+    running.write("kill -CONT $run; wait $run; kill -USR1 $!\n");
     let end = running.end();
     assert_eq!((end.code, &*end.stdout), (Some(5), ""), "{end:?}");
     assert!(!server.folder().join("continued").exists());
