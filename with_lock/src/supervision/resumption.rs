@@ -72,10 +72,11 @@ impl Resumption {
                 (parents_among(job), Instant::now())
             }
             Self::Watching { parents, since, .. } => {
-                (resume_wrappers(&parents, job, may_run), since)
+                (resume_wrappers(&parents, job, &may_run), since)
             }
         };
-        let is_done = parents.is_empty() || since.elapsed() >= MAX_WATCH;
+        // The step skips parents once the job has no time to run, so it cannot be the last one then.
+        let is_done = parents.is_empty() || (since.elapsed() >= MAX_WATCH && may_run());
         (!is_done).then(|| Self::Watching {
             resumed: job.iter().map(|process| process.pid).collect(),
             parents,

@@ -202,9 +202,9 @@ impl<'a> Supervisor<'a> {
         self.job
             .processes
             .forward_signal(Signal::TERM, self.keep_alive());
-        self.job.processes.forget_strangers();
         // A suspended process cannot handle the signal until it is resumed.
         self.resume();
+        self.job.processes.forget_strangers();
         self.grace_start = Some(Instant::now());
         timeout(grace, self.wait_for_all()).await.is_ok()
     }
