@@ -119,7 +119,7 @@ impl Quorum {
                 continue;
             }
             let round_took = began.elapsed();
-            self.release_votes(claim, timeout).await;
+            let released = self.release_votes(claim, timeout).await;
             if let Some(due) = late_votes_due.filter(|due| round.is_split && Instant::now() < *due)
             {
                 pause_aware_timeout(due, state.late_vote()).await;
@@ -127,7 +127,9 @@ impl Quorum {
             // A vote that arrived after the round ended may have made us look like the holder to
             // the others, who then gave up. In that case, the lock is still free.
             let has_late_vote = round.is_split && !state.votes().is_empty();
-            has_recovered_vote |= has_late_vote && late_votes_due.is_some();
+            // Another thread may have recorded such a vote just before we released ours.
+            has_recovered_vote |=
+                late_votes_due.is_some() && (has_late_vote || released > round.votes);
             let must_ask_again = has_late_vote || (has_recovered_vote && round.is_split);
             if !(must_ask_again && has_time) || state.has_ended() {
                 state.end();
@@ -137,7 +139,8 @@ impl Quorum {
                 return Ok(round.attempt);
             }
             if !has_late_vote {
-                sleep(self.pause_after_yielding(round_took)).await;
+                let interval = start.elapsed() / ROUND_INTERVAL_DIVISOR;
+                sleep(self.pause_after_yielding(round_took).max(interval)).await;
             }
         }
     }

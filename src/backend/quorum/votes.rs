@@ -35,6 +35,8 @@ struct Refusal {
 /// The outcome of one round of asking the servers for their votes.
 pub(super) struct Round {
     pub(super) attempt: Attempt,
+    /// How many votes the claim had when the round ended.
+    pub(super) votes: usize,
     /// Whether the replies show no value with a majority.
     pub(super) is_split: bool,
     /// Whether the claim will have a majority once the contenders that yield to it have released
@@ -157,6 +159,7 @@ impl Quorum {
             let ttl = nth_smallest_ttl(ttls.collect(), missing);
             return Ok(Round {
                 attempt: Attempt::NotGranted { ttl, holder: None },
+                votes: ballot.votes.len(),
                 is_split: !ballot.shows_holder(self.majority),
                 can_win: ballot.expected_votes(self.majority, yields) >= self.majority,
                 late_votes_due: ballot.late_votes_due,
@@ -184,6 +187,7 @@ impl Quorum {
         }
         Ok(Round {
             attempt: attempt?,
+            votes: ballot.votes.len(),
             is_split: false,
             can_win: false,
             late_votes_due: None,
@@ -193,8 +197,8 @@ impl Quorum {
     /// Releases the claim's votes so that other contenders can use them, except for the vote from
     /// the server whose queue the claim is in. If a release gets no reply, the claim ends (S4), and
     /// [`release_in_doubt`](crate::backend::Backend::release_in_doubt) reports that it must be
-    /// released again.
-    pub(super) async fn release_votes(&self, claim: &Arc<Claim>, timeout: Duration) {
+    /// released again. Returns the number of votes that it has given up.
+    pub(super) async fn release_votes(&self, claim: &Arc<Claim>, timeout: Duration) -> usize {
         let votes = state_of(claim).take_other_votes().into_iter();
         let releases = votes.map(|Vote { member, .. }| {
             let server = Arc::clone(&self.servers[member]);
@@ -215,7 +219,7 @@ impl Quorum {
                 }
             })
         });
-        join_all(releases).await;
+        join_all(releases).await.len()
     }
 
     /// Sends an attempt to each server that can be asked for its vote.
