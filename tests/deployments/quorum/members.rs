@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use redlease::{Error, LockGuard, Locker, blocking};
 use testkit::{DEADLINE, Mode, Proxy, Server, Servers, eventually, unique_key};
 
-use crate::common::lua::text;
+use crate::common::lua::source;
 use crate::common::waiters::until_queued;
 
 /// Long enough that nothing expires during a test.
@@ -175,7 +175,7 @@ async fn hand_over_with_a_late_vote(
         let delay = Mode::Delay(Duration::from_millis(60));
         links[0].set(delay, delay);
         let () = queue_server.command(&["SCRIPT", "FLUSH"]);
-        let _: String = queue_server.command(&["SCRIPT", "LOAD", &text("raise")]);
+        let _: String = queue_server.command(&["SCRIPT", "LOAD", &source("raise")]);
         force_write_back(ahead, lock.key());
         held.unlock().await.unwrap();
     });
