@@ -104,6 +104,8 @@ struct MemberState {
     vote_requests: usize,
     /// The server's vote, even if it arrived after the attempt had ended.
     vote: Option<Vote>,
+    /// Whether the server has ever voted, even if that vote has been released.
+    has_voted: bool,
     /// Whether the server has confirmed setting the key, and has not answered a release since.
     has_key: bool,
     /// Whether a release or a repair did not find the key, although the server had confirmed it.
@@ -232,11 +234,18 @@ impl ClaimState {
         state.members.iter().filter_map(|at| at.vote).collect()
     }
 
+    /// Returns how many servers have voted for the claim at any time.
+    pub(super) fn count_voters(&self) -> usize {
+        let state = self.state.lock();
+        state.members.iter().filter(|at| at.has_voted).count()
+    }
+
     /// Records a vote that was granted or renewed.
     pub(super) fn set_vote(&self, vote: Vote) {
         let mut state = self.state.lock();
         let at = state.at(vote.member);
         at.vote = Some(vote);
+        at.has_voted = true;
         at.has_key = true;
     }
 

@@ -18,11 +18,12 @@
 //! take the key again immediately after releasing it. For this reason, the earliest call asks once
 //! per round trip, and the pause keeps the others away until its next request has arrived.
 //!
-//! A round does not wait for a server whose last request has failed, because our votes would block
-//! the others in the meantime. That server may have recovered and voted for us, though, and the
-//! others would then take us for the holder. A call that yields therefore waits for that vote after
-//! it has released the rest. If the vote arrives, the calls that we yield to may already have given
-//! up, so we keep coming back after each pause until some call has a majority.
+//! The first round does not wait for a server whose last request has failed, because our votes would
+//! block the others in the meantime. That server may have recovered, though, and its reply may show
+//! that we should not have yielded. A call that yields therefore waits for the reply after it has
+//! released its votes, and asks again if one arrives. If a majority has voted for us by then, even
+//! at different times, the others may have taken us for the holder and given up. In that case, we
+//! keep coming back after each pause until some call has a majority, or for [`MAX_YIELD_TIME`].
 //!
 //! A value without a rank counts as earlier than all others, so it is never waited for. This covers
 //! other libraries and the calls that keep waiting, which do not yield while nominated or once
@@ -48,9 +49,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::backend::quorum::claim_state::state_of;
+use crate::backend::quorum::claim_state::{ClaimState, state_of};
 use crate::backend::quorum::majority::Stragglers;
 use crate::backend::quorum::nomination::FIRST_ROUND_DELAY;
+use crate::backend::quorum::votes::Skipped;
 use crate::backend::quorum::{ACQUIRE_TTL_DIVISOR, Quorum};
 use crate::backend::timeout::pause_aware_timeout;
 use crate::backend::{Attempt, Claim, Fences};
@@ -84,8 +86,8 @@ impl Quorum {
         let start = Instant::now();
         let give_up_at = start + MAX_YIELD_TIME.min(claim.ttl / ACQUIRE_TTL_DIVISOR);
         let mut rounds = 0;
-        let mut late_votes_due = None;
-        let mut has_recovered_vote = false;
+        let mut skipped = Skipped::default();
+        let mut has_seen_recovery = false;
         loop {
             // Later rounds only ask servers that have just replied, and others may have yielded by
             // then.
@@ -97,8 +99,10 @@ impl Quorum {
             let round = self
                 .run_round(claim, fences, yields, stragglers, timeout)
                 .await?;
+            if stragglers == Stragglers::Skip {
+                skipped = round.skipped;
+            }
             rounds += 1;
-            late_votes_due = late_votes_due.or(round.late_votes_due);
             if let Attempt::Granted { .. } = round.attempt {
                 return Ok(round.attempt);
             }
@@ -119,18 +123,15 @@ impl Quorum {
                 continue;
             }
             let round_took = began.elapsed();
-            let released = self.release_votes(claim, timeout).await;
-            if let Some(due) = late_votes_due.filter(|due| round.is_split && Instant::now() < *due)
-            {
-                pause_aware_timeout(due, state.late_vote()).await;
-            }
+            self.release_votes(claim, timeout).await;
+            let has_recovered = round.is_split && self.wait_for_recovery(state, &mut skipped).await;
+            has_seen_recovery |= has_recovered;
             // A vote that arrived after the round ended may have made us look like the holder to
             // the others, who then gave up. In that case, the lock is still free.
-            let has_late_vote = round.is_split && !state.votes().is_empty();
-            // Another thread may have recorded such a vote just before we released ours.
-            has_recovered_vote |=
-                late_votes_due.is_some() && (has_late_vote || released > round.votes);
-            let must_ask_again = has_late_vote || (has_recovered_vote && round.is_split);
+            let has_late_vote = !state.votes().is_empty();
+            let looked_like_holder = has_seen_recovery && state.count_voters() >= self.majority;
+            let must_ask_again =
+                round.is_split && (has_late_vote || has_recovered || looked_like_holder);
             if !(must_ask_again && has_time) || state.has_ended() {
                 state.end();
                 if round.is_split {
@@ -143,6 +144,20 @@ impl Quorum {
                 sleep(self.pause_after_yielding(round_took).max(interval)).await;
             }
         }
+    }
+
+    /// Waits for the replies of the `skipped` servers, and removes those that have recovered. Returns
+    /// whether there were any.
+    async fn wait_for_recovery(&self, state: &ClaimState, skipped: &mut Skipped) -> bool {
+        if !skipped.wait.is_zero() {
+            let deadline = Instant::now() + skipped.wait;
+            pause_aware_timeout(deadline, state.late_vote()).await;
+            skipped.wait = deadline.saturating_duration_since(Instant::now());
+        }
+        let before = skipped.members.len();
+        let is_failing = |member: &usize| self.servers[*member].health.has_just_failed();
+        skipped.members.retain(is_failing);
+        skipped.members.len() < before
     }
 
     /// Returns how long a call stays away from the servers after yielding, which is one round trip.

@@ -35,16 +35,20 @@ struct Refusal {
 /// The outcome of one round of asking the servers for their votes.
 pub(super) struct Round {
     pub(super) attempt: Attempt,
-    /// How many votes the claim had when the round ended.
-    pub(super) votes: usize,
     /// Whether the replies show no value with a majority.
     pub(super) is_split: bool,
     /// Whether the claim will have a majority once the contenders that yield to it have released
     /// their votes.
     pub(super) can_win: bool,
-    /// If the round did not wait for servers that had failed, the time by which their votes will
-    /// arrive if they have recovered.
-    pub(super) late_votes_due: Option<Instant>,
+    pub(super) skipped: Skipped,
+}
+
+/// The servers that a round did not wait for, because their last requests had failed.
+#[derive(Default)]
+pub(super) struct Skipped {
+    pub(super) members: Vec<usize>,
+    /// How much longer the round would have waited for them.
+    pub(super) wait: Duration,
 }
 
 /// The replies of one round.
@@ -58,8 +62,7 @@ struct Ballot {
     faults: Vec<Fault>,
     /// The servers to repair if the claim gets a majority.
     to_repair: Vec<usize>,
-    /// See [`Round::late_votes_due`].
-    late_votes_due: Option<Instant>,
+    skipped: Skipped,
 }
 
 impl Ballot {
@@ -159,10 +162,9 @@ impl Quorum {
             let ttl = nth_smallest_ttl(ttls.collect(), missing);
             return Ok(Round {
                 attempt: Attempt::NotGranted { ttl, holder: None },
-                votes: ballot.votes.len(),
                 is_split: !ballot.shows_holder(self.majority),
                 can_win: ballot.expected_votes(self.majority, yields) >= self.majority,
-                late_votes_due: ballot.late_votes_due,
+                skipped: ballot.skipped,
             });
         }
         let agreeing =
@@ -187,18 +189,17 @@ impl Quorum {
         }
         Ok(Round {
             attempt: attempt?,
-            votes: ballot.votes.len(),
             is_split: false,
             can_win: false,
-            late_votes_due: None,
+            skipped: Skipped::default(),
         })
     }
 
     /// Releases the claim's votes so that other contenders can use them, except for the vote from
     /// the server whose queue the claim is in. If a release gets no reply, the claim ends (S4), and
     /// [`release_in_doubt`](crate::backend::Backend::release_in_doubt) reports that it must be
-    /// released again. Returns the number of votes that it has given up.
-    pub(super) async fn release_votes(&self, claim: &Arc<Claim>, timeout: Duration) -> usize {
+    /// released again.
+    pub(super) async fn release_votes(&self, claim: &Arc<Claim>, timeout: Duration) {
         let votes = state_of(claim).take_other_votes().into_iter();
         let releases = votes.map(|Vote { member, .. }| {
             let server = Arc::clone(&self.servers[member]);
@@ -219,7 +220,7 @@ impl Quorum {
                 }
             })
         });
-        join_all(releases).await.len()
+        join_all(releases).await;
     }
 
     /// Sends an attempt to each server that can be asked for its vote.
@@ -310,7 +311,10 @@ impl Quorum {
                 // Our votes block other contenders, so do not wait for servers that are down.
                 let has_just_failed = |member: usize| self.servers[member].health.has_just_failed();
                 if outstanding > 0 && requests.servers().all(has_just_failed) {
-                    ballot.late_votes_due = Some(deadline);
+                    ballot.skipped = Skipped {
+                        members: requests.servers().collect(),
+                        wait: deadline.saturating_duration_since(Instant::now()),
+                    };
                     break;
                 }
             }

@@ -205,7 +205,7 @@ async fn p13_losing_a_kept_vote_does_not_report_a_free_lock_as_taken() {
     assert!(is_retried, "the call must retry with a new claim");
 }
 
-/// Makes the last member a distant one, which has recovered since its last request failed.
+/// Makes member 2 a distant one, which has recovered since its last request failed.
 async fn fail_once_and_recover(f: &Fixture) {
     for fault in [InjectedFault::Lag(DISTANCE), InjectedFault::Fail] {
         f.stores[2].always(Some(fault));
@@ -246,4 +246,50 @@ async fn p13_a_call_with_the_vote_of_a_recovered_member_keeps_asking_after_it_yi
         }
     });
     assert!(has_won);
+}
+
+/// The later call yields as well, so no call would win if this one gave up.
+#[tokio::test(start_paused = true)]
+async fn p13_a_call_asks_again_if_a_recovered_member_has_voted_for_a_later_call() {
+    let f = Fixture::new(3);
+    let [ours, later] = ranked_values();
+    f.taken_at(1, "a leftover key").await;
+    f.taken_at(2, &later).await;
+    fail_once_and_recover(&f).await;
+    let (has_won, ()) = tokio::join!(is_granted(&f, &ours), async {
+        tokio::time::sleep(DISTANCE * 3 / 2).await;
+        f.remove_key_at(2);
+    });
+    assert!(has_won);
+}
+
+#[tokio::test(start_paused = true)]
+async fn p13_a_member_gets_as_long_to_vote_after_a_failure_as_without_one() {
+    for has_failed in [false, true] {
+        let f = Fixture::new(3);
+        let [first, ours] = ranked_values();
+        f.taken_at(1, &first).await;
+        if has_failed {
+            fail_once_and_recover(&f).await;
+        }
+        for store in &f.stores[..2] {
+            store.always(Some(InjectedFault::Lag(DISTANCE / 2)));
+        }
+        // This is later than the round would wait, but within the time that the release then takes.
+        f.stores[2].always(Some(InjectedFault::Lag(DISTANCE * 11 / 4)));
+        assert!(is_granted(&f, &ours).await, "has_failed: {has_failed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_never_had_a_majority_asks_only_once_more_after_a_member_recovers() {
+    let f = Fixture::new(5);
+    let [ours] = ranked_values();
+    f.stores[4].always(Some(InjectedFault::Hang));
+    fail_once_and_recover(&f).await;
+    for member in [1, 3] {
+        f.taken_at(member, "a leftover key").await;
+    }
+    assert!(!is_granted(&f, &ours).await);
+    assert_eq!(f.stores[0].calls("acquire"), 2);
 }
