@@ -47,6 +47,8 @@ pub(crate) enum InjectedFault {
     YieldOnce,
     /// The request succeeds after this delay.
     Lag(Duration),
+    /// The request runs after this delay, and its reply takes as long again.
+    RoundTrip(Duration),
     /// The request waits until the fault is [changed](Faulty::always), or until it times out.
     Freeze,
     /// A request that can set a key is never answered, and only runs when [`Faulty::run_late`] is
@@ -83,8 +85,13 @@ struct FaultyState {
 
 impl Faulty {
     pub(crate) fn new(clock: Clock) -> Arc<Self> {
+        Self::in_front_of(Arc::new(Memory::new(clock)))
+    }
+
+    /// Creates another client's view of a store, with faults of its own.
+    pub(crate) fn in_front_of(memory: Arc<Memory>) -> Arc<Self> {
         Arc::new(Self {
-            memory: Arc::new(Memory::new(clock)),
+            memory,
             state: Mutex::default(),
             fault_changed: Notify::new(),
         })
@@ -247,6 +254,12 @@ impl Faulty {
                 let call = arrive();
                 tokio::time::sleep(time).await;
                 call.await
+            }
+            Some(InjectedFault::RoundTrip(one_way)) => {
+                tokio::time::sleep(one_way).await;
+                let reply = arrive().await;
+                tokio::time::sleep(one_way).await;
+                reply
             }
             Some(InjectedFault::Freeze) => {
                 let thawed = tokio::time::timeout(timeout, self.fault_changed.notified());

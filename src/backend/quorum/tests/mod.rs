@@ -7,6 +7,7 @@ mod member;
 mod nomination;
 mod release;
 mod renew;
+mod simultaneous_tries;
 mod split_vote;
 
 use std::slice;
@@ -40,7 +41,16 @@ struct Fixture {
 impl Fixture {
     fn new(count: usize) -> Self {
         let clock = Clock::paused_or_system();
-        let stores: Vec<_> = (0..count).map(|_| Faulty::new(clock.clone())).collect();
+        Self::with_stores((0..count).map(|_| Faulty::new(clock.clone())).collect())
+    }
+
+    /// Creates the quorum of another host, which reaches the same members over links of its own.
+    fn other_host(&self) -> Self {
+        let link = |store: &Arc<Faulty>| Faulty::in_front_of(Arc::clone(&store.memory));
+        Self::with_stores(self.stores.iter().map(link).collect())
+    }
+
+    fn with_stores(stores: Vec<Arc<Faulty>>) -> Self {
         let members = stores
             .iter()
             .map(|store| Arc::clone(store) as Arc<dyn Member>);

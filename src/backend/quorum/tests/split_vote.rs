@@ -5,7 +5,7 @@ use crate::types::value::{Owner, Rank};
 const DISTANCE: Duration = Duration::from_millis(100);
 
 /// Returns the values of several calls, sorted by rank.
-fn ranked_values<const N: usize>() -> [Arc<str>; N] {
+pub(super) fn ranked_values<const N: usize>() -> [Arc<str>; N] {
     let owner = Owner::new("host".to_owned());
     let mut values = [(); N].map(|()| owner.ranked_value(Kind::Mutex, Rank::now()));
     values.sort();
