@@ -202,9 +202,11 @@ impl<'a> Supervisor<'a> {
         self.job
             .processes
             .forward_signal(Signal::TERM, self.keep_alive());
+        // The watcher may be in a full scan of its own, about to suspend the job. After a shorter
+        // scan, we would resume the job too early, and the suspension would use up its grace period.
+        self.job.processes.forget_strangers();
         // A suspended process cannot handle the signal until it is resumed.
         self.resume();
-        self.job.processes.forget_strangers();
         self.grace_start = Some(Instant::now());
         timeout(grace, self.wait_for_all()).await.is_ok()
     }

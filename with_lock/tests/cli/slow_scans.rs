@@ -157,6 +157,22 @@ fn a_resumed_job_is_not_suspended_again() {
 }
 
 #[test]
+fn a_job_is_not_suspended_in_its_grace_period_if_the_lease_ends_during_a_scan() {
+    let scene = Scene::start("--ttl 3s --grace 1h");
+    scene.server.freeze();
+    eventually_blocking("the grace period starts", || {
+        scene.count("log", "continued") > 0
+    });
+    // The watcher suspends the job at the end of its first scan.
+    eventually_blocking("the watcher is well into its second scan", || {
+        assert!(!scene.is_suspended(), "the job must not be suspended");
+        scene.count("delays", "watcher") > CROWD + CROWD / 2
+    });
+    scene.server.thaw();
+    assert_eq!(scene.finish(), Some(74));
+}
+
+#[test]
 fn a_suspended_job_can_clean_up_if_its_grace_period_is_shorter_than_a_scan() {
     let scene = Scene::start("--ttl 3s --grace 1500ms");
     scene.lose_while_suspended();
