@@ -23,7 +23,7 @@
 //! that we should not have yielded. A call that yields therefore waits for the reply after it has
 //! released its votes, and asks again if one arrives. If a majority has voted for us by then, even
 //! at different times, the others may have taken us for the holder and given up. In that case, we
-//! keep coming back after each pause until some call has a majority, or for [`MAX_YIELD_TIME`].
+//! keep coming back after each pause until some call has a majority, or we run out of time.
 //!
 //! A value without a rank counts as earlier than all others, so it is never waited for. This covers
 //! other libraries and the calls that keep waiting, which do not yield while nominated or once
@@ -126,6 +126,12 @@ impl Quorum {
             self.release_votes(claim, timeout).await;
             let has_recovered = round.is_split && self.wait_for_recovery(state, &mut skipped).await;
             has_seen_recovery |= has_recovered;
+            // A failed release ends the claim and cancels its requests. Unless the skipped servers
+            // have had time to reply by then, they may have voted, so the caller must retry.
+            let is_cut_short = !skipped.members.is_empty() && began.elapsed() < timeout;
+            if round.is_split && state.has_ended() && (has_seen_recovery || is_cut_short) {
+                return Err(Fault::no_reply(&self.name, "a vote could not be released"));
+            }
             // A vote that arrived after the round ended may have made us look like the holder to
             // the others, who then gave up. In that case, the lock is still free.
             let has_late_vote = !state.votes().is_empty();

@@ -293,3 +293,37 @@ async fn a_call_that_never_had_a_majority_asks_only_once_more_after_a_member_rec
     assert!(!is_granted(&f, &ours).await);
     assert_eq!(f.stores[0].calls("acquire"), 2);
 }
+
+/// The first call may have given up, because it saw this one on a majority.
+#[tokio::test(start_paused = true)]
+async fn p13_a_failed_release_does_not_report_the_lock_as_taken_if_a_member_has_recovered() {
+    for failure in [InjectedFault::Fail, InjectedFault::Hang] {
+        let f = Fixture::new(3);
+        let [first, ours] = ranked_values();
+        f.taken_at(1, &first).await;
+        fail_once_and_recover(&f).await;
+        f.stores[0].next([InjectedFault::YieldOnce, failure]);
+        let claim = f.claim(&ours);
+        let attempt = f.quorum.try_acquire(&claim, Fences::floor(1), TIMEOUT);
+        let is_retried = attempt.await.is_err_and(|fault| !fault.permanent);
+        assert!(
+            is_retried,
+            "{failure:?}: the call must retry with a new claim"
+        );
+    }
+}
+
+/// The call may have no time left for a retry, and would fail although a majority is up.
+#[tokio::test(start_paused = true)]
+async fn a_release_that_times_out_is_not_an_error_if_the_skipped_member_is_still_down() {
+    let f = Fixture::new(5);
+    let [first, ours] = ranked_values();
+    f.stores[4].always(Some(InjectedFault::Hang));
+    let _ = f.quorum.holder(&f.key, TIMEOUT).await;
+    tokio::time::sleep(2 * TIMEOUT).await;
+    for member in [2, 3] {
+        f.taken_at(member, &first).await;
+    }
+    f.stores[0].next([InjectedFault::YieldOnce, InjectedFault::Hang]);
+    assert!(!is_granted(&f, &ours).await);
+}
