@@ -84,10 +84,13 @@ impl Copy {
             .args(arguments)
             .args(["--quiet", "--target-dir"])
             .arg(&self.target)
+            // Inside the copy, cargo would merge an old `.cargo/config.toml` with today's, and fail
+            // if they conflict.
+            .arg("--manifest-path")
+            .arg(self.folder.join("Cargo.toml"))
             // A mutation may leave unused code behind.
             .env("RUSTFLAGS", "--cap-lints allow")
             .env("CARGO_PROFILE_DEV_DEBUG", "false")
-            .current_dir(&self.folder)
             .status()?;
         match status.success() {
             true => Ok(()),
