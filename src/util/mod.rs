@@ -10,5 +10,7 @@ pub(crate) mod fork;
 pub(crate) mod owned_future;
 pub(crate) mod panic;
 pub(crate) mod sync;
+#[cfg(test)]
+pub(crate) mod test_subscriber;
 pub(crate) mod thread;
 pub(crate) mod wait_group;

@@ -2,10 +2,10 @@ use std::error::Error as _;
 
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tracing::subscriber::set_default;
 
 use super::*;
 use crate::table::{Group, Requester};
+use crate::util::test_subscriber::set_default;
 
 async fn until_cancelled(token: &CancellationToken) {
     let cancelled = timeout(2 * TTL, token.cancelled()).await;

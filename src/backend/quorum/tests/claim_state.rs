@@ -3,9 +3,8 @@ use std::sync::mpsc::channel;
 use std::task::{Context, Wake, Waker};
 use std::thread;
 
-use tracing::subscriber::set_default;
-
 use super::*;
+use crate::util::test_subscriber::set_default;
 
 /// A waker that panics.
 struct Panics;

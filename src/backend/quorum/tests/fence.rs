@@ -3,9 +3,9 @@ use std::slice;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tracing::Level;
-use tracing::subscriber::set_default;
 
 use super::*;
+use crate::util::test_subscriber::set_default;
 
 #[tokio::test(start_paused = true)]
 async fn a_write_back_is_logged_only_if_the_servers_granted_different_tokens() {
