@@ -128,7 +128,7 @@ impl Quorum {
             has_seen_recovery |= has_recovered;
             // A failed release ends the claim and cancels its requests. Unless the skipped servers
             // have had time to reply by then, they may have voted, so the caller must retry.
-            let is_cut_short = !skipped.members.is_empty() && began.elapsed() < timeout;
+            let is_cut_short = !skipped.members.is_empty() && start.elapsed() < timeout;
             if round.is_split && state.has_ended() && (has_seen_recovery || is_cut_short) {
                 return Err(Fault::no_reply(&self.name, "a vote could not be released"));
             }
