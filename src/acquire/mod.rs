@@ -235,6 +235,27 @@ impl<'a> Contender<'a> {
             }
         }
         let voting = self.core.backend.voting();
+        let is_undecided = voting.is_some_and(|voting| voting.is_undecided(&self.claim));
+        self.on_refusal().await;
+        if is_undecided {
+            return Box::pin(self.attempt_once_more()).await;
+        }
+        Ok(None)
+    }
+
+    /// Repeats an attempt that a quorum [left undecided](Voting::is_undecided), even if the caller's
+    /// time is up. A majority has just replied, so if this fails, that refusal stands.
+    async fn attempt_once_more(&mut self) -> Result<Option<SingleKeyLock>, Error> {
+        if let Ok(Some(granted)) = self.attempt().await {
+            return self.hold(granted).await.map(Some);
+        }
+        self.on_refusal().await;
+        Ok(None)
+    }
+
+    /// Cleans up after an attempt that did not get the lock, and pauses if a quorum asks for that.
+    async fn on_refusal(&mut self) {
+        let voting = self.core.backend.voting();
         let pause = voting.and_then(|voting| voting.pause_after_refusal(&self.claim));
         // This comes before the pause, because it releases the votes that are still on their way.
         self.replace_claim_if_spent();
@@ -242,7 +263,6 @@ impl<'a> Contender<'a> {
         if let Some(pause) = pause {
             Box::pin(sleep(pause)).await;
         }
-        Ok(None)
     }
 
     /// Finishes a call whose wait has timed out. After a split vote, the lock may be free while the

@@ -31,6 +31,10 @@ pub(crate) trait Voting: Sync {
     /// win.
     fn pause_after_refusal(&self, claim: &Claim) -> Option<Duration>;
 
+    /// Returns whether [`try_acquire`](Self::try_acquire) had to end the claim while it could still
+    /// have won. The other contenders may have given up, so the caller should ask with a new claim.
+    fn is_undecided(&self, claim: &Claim) -> bool;
+
     /// Returns whether [`acquire`](crate::backend::Backend::acquire) or
     /// [`enqueue`](crate::backend::Backend::enqueue) refused the claim because of a split vote,
     /// without finding a holder.

@@ -1,6 +1,7 @@
 mod closing;
 mod in_doubt;
 mod outage;
+mod undecided;
 
 use std::future::poll_fn;
 use std::pin::pin;

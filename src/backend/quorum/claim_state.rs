@@ -82,6 +82,8 @@ struct Inner {
     queued: Option<QueuedClaim>,
     /// Whether a round of voting has ended without any value having a majority.
     had_split_vote: bool,
+    /// Whether the claim ended in a split vote that a skipped server might have let it win.
+    is_undecided: bool,
     /// How long the call pauses before it returns, if the claim has yielded in a split vote.
     pause: Option<Duration>,
     /// Whether a release has started.
@@ -296,6 +298,14 @@ impl ClaimState {
 
     pub(super) fn had_split_vote(&self) -> bool {
         self.state.lock().had_split_vote
+    }
+
+    pub(super) fn set_undecided(&self) {
+        self.state.lock().is_undecided = true;
+    }
+
+    pub(super) fn is_undecided(&self) -> bool {
+        self.state.lock().is_undecided
     }
 
     pub(super) fn set_pause(&self, pause: Duration) {

@@ -401,6 +401,10 @@ impl Voting for Quorum {
         state_of(claim).pause()
     }
 
+    fn is_undecided(&self, claim: &Claim) -> bool {
+        state_of(claim).is_undecided()
+    }
+
     fn had_split_vote(&self, claim: &Claim) -> bool {
         state_of(claim).had_split_vote()
     }

@@ -23,7 +23,9 @@
 //! that we should not have yielded. A call that yields therefore waits for the reply after it has
 //! released its votes, and asks again if one arrives. If a majority has voted for us by then, even
 //! at different times, the others may have taken us for the holder and given up. In that case, we
-//! keep coming back after each pause until some call has a majority, or we run out of time.
+//! keep coming back after each pause until some call has a majority, or we run out of time. A claim
+//! whose release fails cannot ask again (S4). It is *undecided*, and the call makes one more attempt
+//! with a new claim.
 //!
 //! A value without a rank counts as earlier than all others, so it is never waited for. This covers
 //! other libraries and the calls that keep waiting, which do not yield while nominated or once
@@ -127,10 +129,10 @@ impl Quorum {
             let has_recovered = round.is_split && self.wait_for_recovery(state, &mut skipped).await;
             has_seen_recovery |= has_recovered;
             // A failed release ends the claim and cancels its requests. Unless the skipped servers
-            // have had time to reply by then, they may have voted, so the caller must retry.
+            // have had time to reply by then, they may have voted.
             let is_cut_short = !skipped.members.is_empty() && start.elapsed() < timeout;
             if round.is_split && state.has_ended() && (has_seen_recovery || is_cut_short) {
-                return Err(Fault::no_reply(&self.name, "a vote could not be released"));
+                state.set_undecided();
             }
             // A vote that arrived after the round ended may have made us look like the holder to
             // the others, who then gave up. In that case, the lock is still free.

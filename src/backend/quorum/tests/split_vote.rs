@@ -294,36 +294,59 @@ async fn a_call_that_never_had_a_majority_asks_only_once_more_after_a_member_rec
     assert_eq!(f.stores[0].calls("acquire"), 2);
 }
 
+/// Returns whether a claim is undecided after it was refused.
+async fn is_undecided(f: &Fixture, value: &str) -> bool {
+    let claim = f.claim(value);
+    let attempt = f.quorum.try_acquire(&claim, Fences::floor(1), TIMEOUT);
+    assert!(matches!(attempt.await, Ok(Attempt::NotGranted { .. })));
+    f.quorum.is_undecided(&claim)
+}
+
 /// The first call may have given up, because it saw this one on a majority.
 #[tokio::test(start_paused = true)]
-async fn p13_a_failed_release_does_not_report_the_lock_as_taken_if_a_member_has_recovered() {
+async fn p13_a_failed_release_leaves_the_claim_undecided_if_a_member_has_recovered() {
     for failure in [InjectedFault::Fail, InjectedFault::Hang] {
         let f = Fixture::new(3);
         let [first, ours] = ranked_values();
         f.taken_at(1, &first).await;
         fail_once_and_recover(&f).await;
         f.stores[0].next([InjectedFault::YieldOnce, failure]);
-        let claim = f.claim(&ours);
-        let attempt = f.quorum.try_acquire(&claim, Fences::floor(1), TIMEOUT);
-        let is_retried = attempt.await.is_err_and(|fault| !fault.permanent);
-        assert!(
-            is_retried,
-            "{failure:?}: the call must retry with a new claim"
-        );
+        assert!(is_undecided(&f, &ours).await, "{failure:?}");
     }
 }
 
-/// The call may have no time left for a retry, and would fail although a majority is up.
-#[tokio::test(start_paused = true)]
-async fn a_release_that_times_out_is_not_an_error_if_the_skipped_member_is_still_down() {
-    let f = Fixture::new(5);
-    let [first, ours] = ranked_values();
+/// Makes member 4 one that is frozen, and known to be.
+async fn freeze_last_of_five(f: &Fixture) {
     f.stores[4].always(Some(InjectedFault::Hang));
     let _ = f.quorum.holder(&f.key, TIMEOUT).await;
     tokio::time::sleep(2 * TIMEOUT).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_is_final_if_the_skipped_member_stays_silent_until_a_release_times_out() {
+    let f = Fixture::new(5);
+    let [first, ours] = ranked_values();
+    freeze_last_of_five(&f).await;
     for member in [2, 3] {
         f.taken_at(member, &first).await;
     }
     f.stores[0].next([InjectedFault::YieldOnce, InjectedFault::Hang]);
-    assert!(!is_granted(&f, &ours).await);
+    assert!(!is_undecided(&f, &ours).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_time_that_a_skipped_member_has_had_counts_from_the_first_round() {
+    let f = Fixture::new(5);
+    let [first, ours, later] = ranked_values();
+    freeze_last_of_five(&f).await;
+    f.taken_at(2, &first).await;
+    f.taken_at(3, &later).await;
+    let (is_undecided, ()) = tokio::join!(is_undecided(&f, &ours), async {
+        // The call keeps its votes and waits for the later one, until an earlier one replaces that.
+        tokio::time::sleep(TIMEOUT * 3 / 2).await;
+        f.stores[0].next([InjectedFault::Fail]);
+        f.remove_key_at(3);
+        f.taken_at(3, &first).await;
+    });
+    assert!(!is_undecided);
 }

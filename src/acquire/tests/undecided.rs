@@ -1,0 +1,104 @@
+//! A split vote in which the release of a vote fails, after the round has skipped a failed server.
+
+use super::*;
+use crate::backend::quorum::{Member, Quorum, QuorumPushListener};
+
+const DISTANCE: Duration = Duration::from_millis(20);
+
+fn claim(key: &Arc<Key>) -> Arc<Claim> {
+    let ttl = 60 * TIMEOUT;
+    Arc::new(Claim::new(
+        Arc::clone(key),
+        "rival".into(),
+        Kind::Mutex,
+        ttl,
+    ))
+}
+
+struct Scene {
+    /// The first one grants our vote, the second has a key that we yield to, and the third has
+    /// failed its last request.
+    servers: [Arc<Faulty>; 3],
+    core: CoreHandle,
+    key: Arc<Key>,
+}
+
+impl Scene {
+    async fn new(release_fault: InjectedFault) -> Self {
+        let clock = Clock::paused_or_system();
+        let servers = [(); 3].map(|()| Faulty::new(clock.clone()));
+        let table = Arc::new(LockTable::new(clock.clone()));
+        let members = servers.iter().map(|it| Arc::clone(it) as Arc<dyn Member>);
+        let listener = QuorumPushListener::new(Arc::clone(&table) as _);
+        let quorum = Arc::new(Quorum::new(members.collect(), &listener));
+        let core = CoreHandle(LockerCore::start(quorum, table, clock, settings()).unwrap());
+        core.connect(TIMEOUT).await.unwrap();
+
+        let key = Arc::new(Key::new("", "k".to_owned()));
+        let rival = claim(&key);
+        let memory = &servers[1].memory;
+        let taken = memory.acquire(&rival, Fences::floor(1), TIMEOUT).await;
+        assert!(matches!(taken, Ok(Attempt::Granted { .. })));
+
+        // This measures a reply time that is longer than the later ones, so that a busy machine does
+        // not make them look late.
+        servers[2].always(Some(InjectedFault::Lag(25 * DISTANCE)));
+        let other = claim(&Arc::new(Key::new("", "other".to_owned())));
+        let measuring = core.backend.acquire(&other, Fences::floor(1), TIMEOUT);
+        measuring.await.unwrap();
+        sleep(26 * DISTANCE).await;
+
+        servers[2].always(Some(InjectedFault::Fail));
+        let _ = core.backend.holders(&key, Kind::Mutex, 1, TIMEOUT).await;
+        sleep(DISTANCE).await;
+        servers[2].always(Some(InjectedFault::Lag(DISTANCE)));
+        servers[0].next([InjectedFault::YieldOnce, release_fault]);
+        Self { servers, core, key }
+    }
+
+    /// Returns how many times the call has asked for votes.
+    fn rounds(&self) -> u32 {
+        // The first request was for the other key.
+        self.servers[1].acquires() - 1
+    }
+
+    async fn acquire(&self, wait: Wait) -> Result<Option<SingleKeyLock>, Error> {
+        // A release that times out uses up this limit.
+        let options = Options {
+            outage_limit: TIMEOUT,
+            ..Options::default()
+        };
+        let options = options.check(None, Kind::Mutex).unwrap();
+        acquire(&self.core, &self.key, &options, wait).await
+    }
+}
+
+/// The clock is not paused, because the call has to wait for the watchdog's thread to release its
+/// first claim.
+#[tokio::test]
+async fn p13_the_call_gets_the_lock_if_the_server_has_recovered() {
+    for fault in [InjectedFault::Fail, InjectedFault::Hang] {
+        let scene = Scene::new(fault).await;
+        let lock = scene.acquire(Wait::TryOnce).await.unwrap();
+        assert!(lock.is_some(), "{fault:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn p13_a_call_whose_time_is_up_asks_again_instead_of_failing() {
+    for fault in [InjectedFault::Fail, InjectedFault::Hang] {
+        let scene = Scene::new(fault).await;
+        scene.acquire(Wait::Until(Instant::now())).await.unwrap();
+        assert!(scene.rounds() > 1, "{fault:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_lock_is_reported_as_taken_if_the_second_attempt_fails() {
+    let scene = Scene::new(InjectedFault::Fail).await;
+    for server in [0, 2] {
+        scene.servers[server].always(Some(InjectedFault::Hang));
+    }
+    assert!(scene.acquire(Wait::TryOnce).await.unwrap().is_none());
+    assert_eq!(scene.rounds(), 2);
+}
