@@ -22,7 +22,7 @@ pub(crate) enum Heartbeat {
     Held {
         until: Duration,
     },
-    /// The job may only keep running to clean up after `SIGTERM`.
+    /// The job may only keep running to receive `SIGTERM` and clean up.
     Lost {
         clean_up_until: Duration,
     },
@@ -39,6 +39,14 @@ impl Heartbeat {
                 clean_up_until: now + grace_left.min(tolerated_silence(ttl)),
             },
             left => Self::Held { until: now + left },
+        }
+    }
+
+    /// Returns a heartbeat for after the loss of the lock, which gives the job no more time than
+    /// this one does if it is sent now. It only tells the watcher that with_lock is still running.
+    pub(crate) fn without_new_time(self, ttl: Duration) -> Self {
+        Self::Lost {
+            clean_up_until: monotonic_time() + self.time_to_freeze(ttl),
         }
     }
 
@@ -83,8 +91,9 @@ impl Heartbeat {
         }
     }
 
-    /// Like [`Self::time_to_next`], during a scan of `/proc`. The scans before a short grace period
-    /// can outlast it, and each of their heartbeats is only good for that period.
+    /// Like [`Self::time_to_next`], during a scan of `/proc`. The heartbeats before a grace period
+    /// give the job [no new time](Self::without_new_time), so the watcher may only wait for
+    /// [`min_silence`].
     pub(crate) fn time_to_next_in_scan(self, ttl: Duration) -> Duration {
         self.time_to_next(ttl)
             .min(min_silence(ttl) / MISSED_HEARTBEATS)

@@ -45,6 +45,9 @@ pub(crate) struct Supervisor<'a> {
     /// When the job had been sent `SIGTERM` and resumed. The scans for that do not count against
     /// its time to clean up.
     grace_start: Option<Instant>,
+    /// What those scans send if the lock is lost. It gives the job no time beyond that of the last
+    /// heartbeat before the scan, so that the job does not keep running if we are stopped.
+    sign_of_life: Heartbeat,
     /// Advances with each heartbeat that lets the job run.
     resumption: Option<Resumption>,
     /// Whether we have forwarded a terminating signal to the job.
@@ -70,6 +73,9 @@ impl<'a> Supervisor<'a> {
             next_heartbeat: Instant::now(),
             grace: Duration::ZERO,
             grace_start: None,
+            sign_of_life: Heartbeat::Lost {
+                clean_up_until: Duration::ZERO,
+            },
             resumption: None,
             is_signalled: false,
             leftovers_since: None,
@@ -197,7 +203,7 @@ impl<'a> Supervisor<'a> {
 
     /// Sends `SIGTERM` to the job, and returns whether it has exited within `grace`.
     async fn terminate(&mut self, grace: Duration) -> bool {
-        // After a loss, only the grace period lets the job run while we scan for its processes.
+        // Without a grace period, the scans would send no heartbeats after a loss.
         self.grace = grace;
         self.job
             .processes
@@ -205,6 +211,8 @@ impl<'a> Supervisor<'a> {
         // The watcher may be in a full scan of its own, about to suspend the job. After a shorter
         // scan, we would resume the job too early, and the suspension would use up its grace period.
         self.job.processes.forget_strangers();
+        // A job that is running may start to clean up during the next scan.
+        self.grant_time();
         // A suspended process cannot handle the signal until it is resumed.
         self.resume();
         self.grace_start = Some(Instant::now());
@@ -283,7 +291,7 @@ impl<'a> Supervisor<'a> {
 
     /// Returns a function for a scan to call, which keeps sending heartbeats.
     ///
-    /// It only sends those that let the job run. We cannot act on the end of the lease in the
+    /// It only sends them while the job may run. We cannot act on the end of the lease in the
     /// middle of a scan, so the watcher has to.
     fn keep_alive(&self) -> impl Fn() {
         let due = Cell::new(Instant::now());
@@ -291,7 +299,10 @@ impl<'a> Supervisor<'a> {
             if Instant::now() >= due.get() {
                 let heartbeat = self.heartbeat();
                 if !heartbeat.time_to_run(self.ttl).is_zero() {
-                    self.job.send_heartbeat(heartbeat);
+                    self.job.send_heartbeat(match heartbeat {
+                        Heartbeat::Lost { .. } if self.grace_start.is_none() => self.sign_of_life,
+                        _ => heartbeat,
+                    });
                     due.set(Instant::now() + heartbeat.time_to_next_in_scan(self.ttl));
                 }
             }
@@ -302,14 +313,21 @@ impl<'a> Supervisor<'a> {
         !self.heartbeat().time_to_run(self.ttl).is_zero()
     }
 
+    /// Sends a heartbeat with all the time that the job may have now, and returns it.
+    fn grant_time(&mut self) -> Heartbeat {
+        let heartbeat = self.heartbeat();
+        self.sign_of_life = heartbeat.without_new_time(self.ttl);
+        self.job.send_heartbeat(heartbeat);
+        heartbeat
+    }
+
     fn send_heartbeat(&mut self) {
         // Scan first, because the job's time to run can end during the scan.
         let resumption = self.resumption.as_ref().filter(|_| self.may_run());
         let scan = resumption.map(|it| it.find(&self.job.processes, self.keep_alive()));
-        let heartbeat = self.heartbeat();
         // Send the heartbeat before `SIGCONT`. Otherwise, if we were stopped in between, the watcher
         // would believe that a running job is still suspended.
-        self.job.send_heartbeat(heartbeat);
+        let heartbeat = self.grant_time();
         let mut pause = heartbeat.time_to_next(self.ttl);
         if !heartbeat.time_to_run(self.ttl).is_zero()
             && let Some(found) = scan

@@ -44,29 +44,42 @@ struct Scene {
     running: Running,
     job: String,
     /// These exit when their stdin is closed.
-    _crowd: Vec<Child>,
+    crowd: Vec<Child>,
     server: Server,
 }
 
 impl Scene {
     fn start(options: &str) -> Self {
+        let mut scene = Self::without_crowd(options);
+        scene.start_crowd();
+        scene
+    }
+
+    fn without_crowd(options: &str) -> Self {
         let server = Server::start();
         let folder = server.folder();
         let mut command = with_lock(&server, &format!("{options} job -- bash -c"));
         command.env("LD_PRELOAD", shared_library(folder, SLOW_OPEN));
         let mut running = Running::start(command.arg(JOB).current_dir(folder));
         let job = running.line();
-        let idle = |_| Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        let crowd: Vec<Child> = (0..CROWD).map(idle).collect();
-        for process in &crowd {
-            fs::create_dir_all(folder.join(format!("proc/{}/stat", process.id()))).unwrap();
-        }
         Self {
             running,
             job,
-            _crowd: crowd,
+            crowd: Vec::new(),
             server,
         }
+    }
+
+    fn start_crowd(&mut self) {
+        for _ in 0..CROWD {
+            let process = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+            self.slow_down(&process.id().to_string());
+            self.crowd.push(process);
+        }
+    }
+
+    fn slow_down(&self, pid: &str) {
+        fs::create_dir_all(self.server.folder().join(format!("proc/{pid}/stat"))).unwrap();
     }
 
     fn count(&self, file: &str, text: &str) -> usize {
@@ -179,6 +192,35 @@ fn a_suspended_job_can_clean_up_if_its_grace_period_is_shorter_than_a_scan() {
     eventually_blocking("the job handles SIGTERM", || {
         scene.count("log", "signalled") > 0
     });
+    assert_eq!(scene.finish(), Some(74));
+}
+
+#[test]
+fn p1_a_job_gets_no_grace_period_if_with_lock_is_stopped_before_it_sends_sigterm() {
+    let mut scene = Scene::without_crowd("--ttl 6s --grace 1h");
+    scene.slow_down(&scene.job);
+    scene.server.freeze();
+    // The scan for `SIGTERM` skips the processes that this one finds outside the job.
+    eventually_blocking("with_lock scans ahead of the lease's end", || {
+        scene.count("delays", "with_lock") > 0
+    });
+    scene.start_crowd();
+    eventually_blocking("the scan for SIGTERM is under way", || {
+        scene.count("delays", "with_lock") > 3
+    });
+    scene.running.signal(Signal::STOP);
+    let steps_before = scene.count("log", "step");
+    eventually_blocking("the job is suspended", || scene.is_suspended());
+    assert_eq!(scene.count("log", "signalled"), 0);
+    // A heartbeat of the grace period would be good for 1.8 s, or 90 steps.
+    let steps = scene.count("log", "step") - steps_before;
+    assert!(
+        steps < 40,
+        "P1: the job took {steps} steps without the lock"
+    );
+
+    scene.running.signal(Signal::CONT);
+    scene.server.thaw();
     assert_eq!(scene.finish(), Some(74));
 }
 
