@@ -235,17 +235,24 @@ impl<'a> Contender<'a> {
             }
         }
         let voting = self.core.backend.voting();
-        let is_undecided = voting.is_some_and(|voting| voting.is_undecided(&self.claim));
+        let undecided = voting.filter(|voting| voting.is_undecided(&self.claim));
         self.on_refusal().await;
-        if is_undecided {
-            return Box::pin(self.attempt_once_more()).await;
+        match undecided {
+            Some(voting) => Box::pin(self.attempt_once_more(voting)).await,
+            None => Ok(None),
         }
-        Ok(None)
     }
 
     /// Repeats an attempt that a quorum [left undecided](Voting::is_undecided), even if the caller's
     /// time is up. A majority has just replied, so if this fails, that refusal stands.
-    async fn attempt_once_more(&mut self) -> Result<Option<SingleKeyLock>, Error> {
+    async fn attempt_once_more(
+        &mut self,
+        voting: &dyn Voting,
+    ) -> Result<Option<SingleKeyLock>, Error> {
+        voting.take_over_undecided(&self.claim);
+        if self.wait.end().is_some() {
+            self.retry_budget = RetryBudget::for_acquire(FINAL_ATTEMPT_TIMEOUT, Instant::now());
+        }
         if let Ok(Some(granted)) = self.attempt().await {
             return self.hold(granted).await.map(Some);
         }

@@ -35,6 +35,10 @@ pub(crate) trait Voting: Sync {
     /// have won. The other contenders may have given up, so the caller should ask with a new claim.
     fn is_undecided(&self, claim: &Claim) -> bool;
 
+    /// Records that a new claim replaces an [undecided](Self::is_undecided) one, so it must not
+    /// rely on another contender to win.
+    fn take_over_undecided(&self, claim: &Claim);
+
     /// Returns whether [`acquire`](crate::backend::Backend::acquire) or
     /// [`enqueue`](crate::backend::Backend::enqueue) refused the claim because of a split vote,
     /// without finding a holder.

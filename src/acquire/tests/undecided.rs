@@ -21,6 +21,7 @@ struct Scene {
     servers: [Arc<Faulty>; 3],
     core: CoreHandle,
     key: Arc<Key>,
+    rival: Arc<Claim>,
 }
 
 impl Scene {
@@ -53,7 +54,19 @@ impl Scene {
         sleep(DISTANCE).await;
         servers[2].always(Some(InjectedFault::Lag(DISTANCE)));
         servers[0].next([InjectedFault::YieldOnce, release_fault]);
-        Self { servers, core, key }
+        Self {
+            servers,
+            core,
+            key,
+            rival,
+        }
+    }
+
+    async fn release_rival_after(&self, delay: Duration) {
+        sleep(delay).await;
+        let memory = &self.servers[1].memory;
+        let release = memory.release(slice::from_ref(&self.rival), TIMEOUT);
+        release.only().await.unwrap();
     }
 
     /// Returns how many times the call has asked for votes.
@@ -101,4 +114,28 @@ async fn the_lock_is_reported_as_taken_if_the_second_attempt_fails() {
     }
     assert!(scene.acquire(Wait::TryOnce).await.unwrap().is_none());
     assert_eq!(scene.rounds(), 2);
+}
+
+/// The rival has seen our first claim on a majority, and gives up.
+#[tokio::test]
+async fn p13_the_call_outlasts_a_rival_if_the_release_fails_because_the_server_has_died() {
+    let scene = Scene::new(InjectedFault::Fail).await;
+    scene.servers[0].always(Some(InjectedFault::Fail));
+    let (lock, ()) = tokio::join!(
+        scene.acquire(Wait::TryOnce),
+        scene.release_rival_after(15 * DISTANCE)
+    );
+    assert!(lock.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn p13_a_call_whose_time_is_up_gets_time_to_reconnect() {
+    let scene = Scene::new(InjectedFault::Fail).await;
+    scene.servers[0].always(Some(InjectedFault::Fail));
+    scene.servers[1].next([InjectedFault::YieldOnce, InjectedFault::Lag(15 * DISTANCE)]);
+    let (lock, ()) = tokio::join!(
+        scene.acquire(Wait::Until(Instant::now())),
+        scene.release_rival_after(DISTANCE)
+    );
+    assert!(lock.unwrap().is_some());
 }

@@ -82,7 +82,8 @@ struct Inner {
     queued: Option<QueuedClaim>,
     /// Whether a round of voting has ended without any value having a majority.
     had_split_vote: bool,
-    /// Whether the claim ended in a split vote that a skipped server might have let it win.
+    /// Whether this claim, or the one that it replaces, ended in a split vote that a skipped server
+    /// might have let it win.
     is_undecided: bool,
     /// How long the call pauses before it returns, if the claim has yielded in a split vote.
     pause: Option<Duration>,

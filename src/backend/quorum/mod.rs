@@ -405,6 +405,10 @@ impl Voting for Quorum {
         state_of(claim).is_undecided()
     }
 
+    fn take_over_undecided(&self, claim: &Claim) {
+        state_of(claim).set_undecided();
+    }
+
     fn had_split_vote(&self, claim: &Claim) -> bool {
         state_of(claim).had_split_vote()
     }

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
-use crate::backend::quorum::claim_state::{ClaimState, Vote, state_of};
+use crate::backend::quorum::claim_state::{Vote, state_of};
 use crate::backend::quorum::majority::{Stragglers, nth_smallest_ttl};
 use crate::backend::quorum::repair::FIRST_REPAIR_DELAY;
 use crate::backend::quorum::server::QuorumServer;
@@ -54,6 +54,8 @@ pub(super) struct Skipped {
 /// The replies of one round.
 #[derive(Default)]
 struct Ballot {
+    /// The claim's rank. Another value with this rank is an earlier claim of the same call.
+    our_rank: Option<Rank>,
     /// All of the claim's votes, including those from earlier rounds.
     votes: Vec<Vote>,
     /// The servers that voted in this round.
@@ -86,13 +88,18 @@ impl Ballot {
         self.votes.len() + self.refusals.len()
     }
 
-    /// Whether one other claim has a majority. All values without a UUID count as one claim.
+    /// Whether one claim of another call has a majority. All values without a UUID count as one
+    /// claim.
     ///
     /// Comparing ranks would not do. The servers reply at different times, so one call can be seen
     /// at a majority with successive claims, none of which has won.
     fn shows_holder(&self, majority: usize) -> bool {
         let holders = || self.refusals.iter().map(|refusal| refusal.holder);
-        holders().any(|holder| holders().filter(|other| *other == holder).count() >= majority)
+        let is_ours = |holder: Option<Uuid>| {
+            self.our_rank.is_some() && holder.and_then(Rank::of_uuid) == self.our_rank
+        };
+        let count = |holder| holders().filter(|other| *other == holder).count();
+        holders().any(|holder| count(holder) >= majority && !is_ours(holder))
     }
 
     /// Returns how many votes the claim has, plus those it will get from contenders that yield to
@@ -147,7 +154,7 @@ impl Quorum {
         let state = state_of(claim);
         let mut requests = self.begin_attempts(claim, fences, timeout);
         let mut ballot = self
-            .count_votes(state, &mut requests, yields, stragglers, timeout)
+            .count_votes(claim, &mut requests, yields, stragglers, timeout)
             .await;
         if ballot.replies() < self.majority {
             state.end();
@@ -273,13 +280,15 @@ impl Quorum {
     /// change the outcome, or they take too long.
     async fn count_votes(
         &self,
-        state: &ClaimState,
+        claim: &Claim,
         requests: &mut FanOut<VoteReply>,
         yields: impl Fn(Rank) -> bool + Copy,
         stragglers: Stragglers,
         timeout: Duration,
     ) -> Ballot {
+        let state = state_of(claim);
         let mut ballot = Ballot {
+            our_rank: Rank::of(claim.value.as_bytes()),
             votes: state.votes(),
             ..Ballot::default()
         };

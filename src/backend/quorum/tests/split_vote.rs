@@ -315,6 +315,21 @@ async fn p13_a_failed_release_leaves_the_claim_undecided_if_a_member_has_recover
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn p13_an_earlier_claim_of_the_same_call_is_not_mistaken_for_a_holder() {
+    let f = Fixture::new(3);
+    let (owner, rank) = (Owner::new("host".to_owned()), Rank::now());
+    let [earlier, ours] = [(); 2].map(|()| owner.ranked_value(Kind::Mutex, rank));
+    for member in 0..3 {
+        f.taken_at(member, &earlier).await;
+    }
+    let (has_won, ()) = tokio::join!(is_granted(&f, &ours), async {
+        tokio::time::sleep(DISTANCE).await;
+        (0..3).for_each(|member| f.remove_key_at(member));
+    });
+    assert!(has_won);
+}
+
 /// Makes member 4 one that is frozen, and known to be.
 async fn freeze_last_of_five(f: &Fixture) {
     f.stores[4].always(Some(InjectedFault::Hang));
