@@ -43,7 +43,7 @@ impl Heartbeat {
     }
 
     /// Returns a heartbeat for after the loss of the lock, which gives the job no more time than
-    /// this one does if it is sent now. It only tells the watcher that with_lock is still running.
+    /// this one does if it is sent now. Repeating it shows the watcher that with_lock is not hung.
     pub(crate) fn without_new_time(self, ttl: Duration) -> Self {
         Self::Lost {
             clean_up_until: monotonic_time() + self.time_to_freeze(ttl),

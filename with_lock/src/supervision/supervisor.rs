@@ -42,8 +42,8 @@ pub(crate) struct Supervisor<'a> {
     next_heartbeat: Instant,
     /// How long the job has to clean up, or zero if we are not terminating it.
     grace: Duration,
-    /// When the job had been sent `SIGTERM` and resumed. The scans for that do not count against
-    /// its time to clean up.
+    /// When the job could first act on `SIGTERM`. The scans before that do not count against its
+    /// time to clean up.
     grace_start: Option<Instant>,
     /// What those scans send if the lock is lost. It gives the job no time beyond that of the last
     /// heartbeat before the scan, so that the job does not keep running if we are stopped.
@@ -205,17 +205,18 @@ impl<'a> Supervisor<'a> {
     async fn terminate(&mut self, grace: Duration) -> bool {
         // Without a grace period, the scans would send no heartbeats after a loss.
         self.grace = grace;
-        self.job
-            .processes
-            .forward_signal(Signal::TERM, self.keep_alive());
+        let is_suspended = self.job.processes.terminate(self.keep_alive());
+        if !is_suspended {
+            self.grace_start = Some(Instant::now());
+        }
         // The watcher may be in a full scan of its own, about to suspend the job. After a shorter
         // scan, we would resume the job too early, and the suspension would use up its grace period.
         self.job.processes.forget_strangers();
-        // A job that is running may start to clean up during the next scan.
+        // Keep the watcher from starting another suspension if the next scan is briefly delayed.
         self.grant_time();
         // A suspended process cannot handle the signal until it is resumed.
         self.resume();
-        self.grace_start = Some(Instant::now());
+        self.grace_start.get_or_insert_with(Instant::now);
         timeout(grace, self.wait_for_all()).await.is_ok()
     }
 

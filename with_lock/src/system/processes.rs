@@ -237,8 +237,7 @@ impl Processes {
         if signal == Signal::WINCH {
             return self.send_without_search(signal);
         }
-        // Skip the job of a nested with_lock, which forwards the signal itself.
-        let found = self.find_except(|pid| tree::is_named(pid, WATCHER), keep_alive);
+        let found = self.find_recipients(keep_alive);
         let is_typed = matches!(signal, Signal::INT | Signal::QUIT | Signal::TSTP);
         if is_typed && self.group.gets_terminal_signals() {
             // The terminal has already sent the signal to every process in our group.
@@ -246,6 +245,22 @@ impl Processes {
         } else {
             self.send_to(found.as_deref(), signal);
         }
+    }
+
+    /// Sends `SIGTERM` to the job. Returns whether any recipient is suspended, and so cannot act on
+    /// it yet.
+    pub(crate) fn terminate(&self, keep_alive: impl Fn()) -> bool {
+        let found = self.find_recipients(&keep_alive);
+        self.send_to(found.as_deref(), Signal::TERM);
+        // Read the states again, because the watcher may have suspended the job during the scan.
+        let mut recipients = found.iter().flatten().inspect(|_| keep_alive());
+        recipients.any(|process| tree::state(process.pid) == Some(State::Stopped))
+    }
+
+    /// Finds the processes to forward a signal to. That excludes the job of a nested with_lock,
+    /// which forwards the signal itself.
+    fn find_recipients(&self, keep_alive: impl Fn()) -> Option<Vec<Process>> {
+        self.find_except(|pid| tree::is_named(pid, WATCHER), keep_alive)
     }
 
     /// Suspends the job with `SIGSTOP`. Returns `false` if a process keeps running because it

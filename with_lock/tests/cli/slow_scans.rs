@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::Signal;
 use testkit::{Server, eventually_blocking};
 
-use crate::common::{Running, ask, shared_library, state, with_lock};
+use crate::common::{Running, ask, lives, shared_library, state, with_lock};
 
 /// Replaces the C library's `open64`. If `./proc/PID/stat` exists, opening `/proc/PID/stat` takes
 /// 100 ms, and appends the name of the program to the file `delays`.
@@ -91,6 +91,15 @@ impl Scene {
         state(&self.job) == Some('T')
     }
 
+    /// Waits for the job to be suspended or killed, and returns how many steps it took until then.
+    fn steps_until_suspended(&self) -> usize {
+        let steps_before = self.count("log", "step");
+        eventually_blocking("the job is suspended", || {
+            self.is_suspended() || !lives(&self.job)
+        });
+        self.count("log", "step") - steps_before
+    }
+
     fn lose_while_suspended(&self) {
         self.running.signal(Signal::STOP);
         eventually_blocking("the job is suspended", || self.is_suspended());
@@ -145,14 +154,40 @@ fn a_job_is_not_suspended_during_its_grace_period() {
 }
 
 #[test]
-fn a_job_is_not_suspended_before_a_short_grace_period() {
-    // Regular heartbeats would be 1 s apart.
-    let scene = Scene::start("--ttl 10s --grace 700ms");
+fn p1_a_running_job_gets_its_grace_period_and_no_more() {
+    let scene = Scene::start("--ttl 3s --grace 500ms");
     let _: () = ask(&scene.server, "DEL job");
-    eventually_blocking("with_lock has almost finished its second scan", || {
-        assert!(!scene.is_suspended(), "the job must not be suspended");
-        scene.count("delays", "with_lock") >= 2 * CROWD - 2
+    eventually_blocking("the job handles SIGTERM", || {
+        // Check in this order, because the job is suspended once its grace period is over.
+        let is_suspended = scene.is_suspended();
+        let is_signalled = scene.count("log", "signalled") > 0;
+        assert!(
+            is_signalled || !is_suspended,
+            "the job must not be suspended"
+        );
+        is_signalled
     });
+    // The watcher waits for 300 ms after the grace period. The next scan would add 100 steps.
+    let steps = scene.steps_until_suspended();
+    assert!(steps < 80, "P1: the job took {steps} steps after SIGTERM");
+    assert_eq!(scene.finish(), Some(74));
+}
+
+#[test]
+fn a_short_delay_in_the_scan_for_sigterm_does_not_suspend_the_job() {
+    // The last heartbeat before the loss is good for several seconds.
+    let scene = Scene::start("--ttl 20s --grace 1h");
+    let _: () = ask(&scene.server, "DEL job");
+    eventually_blocking("the scan for SIGTERM is under way", || {
+        scene.count("delays", "with_lock") > 0
+    });
+    scene.running.signal(Signal::STOP);
+    let steps_before = scene.count("log", "step");
+    eventually_blocking("the job takes more steps", || {
+        assert!(!scene.is_suspended(), "the job must not be suspended");
+        scene.count("log", "step") >= steps_before + 10
+    });
+    scene.running.signal(Signal::CONT);
     assert_eq!(scene.finish(), Some(74));
 }
 
@@ -209,11 +244,9 @@ fn p1_a_job_gets_no_grace_period_if_with_lock_is_stopped_before_it_sends_sigterm
         scene.count("delays", "with_lock") > 3
     });
     scene.running.signal(Signal::STOP);
-    let steps_before = scene.count("log", "step");
-    eventually_blocking("the job is suspended", || scene.is_suspended());
-    assert_eq!(scene.count("log", "signalled"), 0);
     // A heartbeat of the grace period would be good for 1.8 s, or 90 steps.
-    let steps = scene.count("log", "step") - steps_before;
+    let steps = scene.steps_until_suspended();
+    assert_eq!(scene.count("log", "signalled"), 0);
     assert!(
         steps < 40,
         "P1: the job took {steps} steps without the lock"
