@@ -205,8 +205,8 @@ impl<'a> Supervisor<'a> {
     async fn terminate(&mut self, grace: Duration) -> bool {
         // Without a grace period, the scans would send no heartbeats after a loss.
         self.grace = grace;
-        let is_suspended = self.job.processes.terminate(self.keep_alive());
-        if !is_suspended {
+        let is_running = self.job.processes.terminate(self.keep_alive());
+        if is_running {
             self.grace_start = Some(Instant::now());
         }
         // The watcher may be in a full scan of its own, about to suspend the job. After a shorter

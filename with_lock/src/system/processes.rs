@@ -247,14 +247,17 @@ impl Processes {
         }
     }
 
-    /// Sends `SIGTERM` to the job. Returns whether any recipient is suspended, and so cannot act on
-    /// it yet.
+    /// Sends `SIGTERM` to the job. Returns whether the job was known to be running, and so can act
+    /// on it right away.
+    ///
+    /// Only the command can tell us that, because the watcher suspends it before it starts to scan
+    /// for the other processes.
     pub(crate) fn terminate(&self, keep_alive: impl Fn()) -> bool {
-        let found = self.find_recipients(&keep_alive);
+        let found = self.find_recipients(keep_alive);
+        let is_running = matches!(tree::state(self.command), Some(State::Busy | State::Asleep))
+            && !self.has_command_ended();
         self.send_to(found.as_deref(), Signal::TERM);
-        // Read the states again, because the watcher may have suspended the job during the scan.
-        let mut recipients = found.iter().flatten().inspect(|_| keep_alive());
-        recipients.any(|process| tree::state(process.pid) == Some(State::Stopped))
+        is_running
     }
 
     /// Finds the processes to forward a signal to. That excludes the job of a nested with_lock,

@@ -6,10 +6,10 @@
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use rustix::process::Signal;
+use rustix::process::{Signal, kill_process};
 use testkit::{Server, eventually_blocking};
 
-use crate::common::{Running, ask, lives, shared_library, state, with_lock};
+use crate::common::{Running, as_pid, ask, lives, shared_library, state, with_lock};
 
 /// Replaces the C library's `open64`. If `./proc/PID/stat` exists, opening `/proc/PID/stat` takes
 /// 100 ms, and appends the name of the program to the file `delays`.
@@ -50,17 +50,17 @@ struct Scene {
 
 impl Scene {
     fn start(options: &str) -> Self {
-        let mut scene = Self::without_crowd(options);
+        let mut scene = Self::without_crowd(options, JOB);
         scene.start_crowd();
         scene
     }
 
-    fn without_crowd(options: &str) -> Self {
+    fn without_crowd(options: &str, script: &str) -> Self {
         let server = Server::start();
         let folder = server.folder();
         let mut command = with_lock(&server, &format!("{options} job -- bash -c"));
         command.env("LD_PRELOAD", shared_library(folder, SLOW_OPEN));
-        let mut running = Running::start(command.arg(JOB).current_dir(folder));
+        let mut running = Running::start(command.arg(script).current_dir(folder));
         let job = running.line();
         Self {
             running,
@@ -230,9 +230,31 @@ fn a_suspended_job_can_clean_up_if_its_grace_period_is_shorter_than_a_scan() {
     assert_eq!(scene.finish(), Some(74));
 }
 
+/// The watcher needs a scan to suspend such a job, so it may do that just after `SIGTERM`.
+#[test]
+fn a_job_whose_command_has_died_can_clean_up_if_its_grace_period_is_shorter_than_a_scan() {
+    let script = format!("({}) & wait", JOB.replace("$$", "$BASHPID"));
+    let mut scene = Scene::without_crowd("--ttl 3s --grace 1500ms", &script);
+    scene.running.signal(Signal::HUP);
+    eventually_blocking("the job is resumed after SIGHUP", || {
+        scene.count("log", "continued") > 0
+    });
+    scene.start_crowd();
+    let _: () = ask(&scene.server, "DEL job");
+    eventually_blocking("the job handles SIGTERM", || {
+        scene.count("log", "signalled") > 1
+    });
+    let continued = scene.count("log", "continued");
+    kill_process(as_pid(&scene.job), Signal::STOP).unwrap();
+    eventually_blocking("the job is resumed", || {
+        scene.count("log", "continued") > continued
+    });
+    assert_eq!(scene.finish(), Some(74));
+}
+
 #[test]
 fn p1_a_job_gets_no_grace_period_if_with_lock_is_stopped_before_it_sends_sigterm() {
-    let mut scene = Scene::without_crowd("--ttl 6s --grace 1h");
+    let mut scene = Scene::without_crowd("--ttl 6s --grace 1h", JOB);
     scene.slow_down(&scene.job);
     scene.server.freeze();
     // The scan for `SIGTERM` skips the processes that this one finds outside the job.
