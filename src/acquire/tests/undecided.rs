@@ -5,18 +5,16 @@ use crate::backend::quorum::{Member, Quorum, QuorumPushListener};
 
 const DISTANCE: Duration = Duration::from_millis(20);
 
+/// A value with the earliest rank there is.
+const RIVAL: &str = "00000000-0000-7000-8000-000000000000";
+
 fn claim(key: &Arc<Key>) -> Arc<Claim> {
     let ttl = 60 * TIMEOUT;
-    Arc::new(Claim::new(
-        Arc::clone(key),
-        "rival".into(),
-        Kind::Mutex,
-        ttl,
-    ))
+    Arc::new(Claim::new(Arc::clone(key), RIVAL.into(), Kind::Mutex, ttl))
 }
 
 struct Scene {
-    /// The first one grants our vote, the second has a key that we yield to, and the third has
+    /// The first one grants our vote, the second has voted for an earlier call, and the third has
     /// failed its last request.
     servers: [Arc<Faulty>; 3],
     core: CoreHandle,
@@ -116,7 +114,7 @@ async fn the_lock_is_reported_as_taken_if_the_second_attempt_fails() {
     assert_eq!(scene.rounds(), 2);
 }
 
-/// The rival has seen our first claim on a majority, and gives up.
+/// The rival releases its vote, as it would if it had seen our first claim on a majority.
 #[tokio::test]
 async fn p13_the_call_outlasts_a_rival_if_the_release_fails_because_the_server_has_died() {
     let scene = Scene::new(InjectedFault::Fail).await;

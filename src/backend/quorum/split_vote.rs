@@ -25,7 +25,7 @@
 //! at different times, the others may have taken us for the holder and given up. In that case, we
 //! keep coming back after each pause until some call has a majority, or we run out of time. A claim
 //! whose release fails cannot ask again (S4). It is *undecided*, and the call carries on once with a
-//! new claim, which assumes that the others have given up.
+//! new claim, which assumes that the other calls with a rank have given up.
 //!
 //! A value without a rank counts as earlier than all others, so it is never waited for. This covers
 //! other libraries and the calls that keep waiting, which do not yield while nominated or once
@@ -137,7 +137,7 @@ impl Quorum {
             // A vote that arrived after the round ended may have made us look like the holder to
             // the others, who then gave up. In that case, the lock is still free.
             let has_late_vote = !state.votes().is_empty();
-            let looked_like_holder = state.is_undecided()
+            let looked_like_holder = (state.is_undecided() && round.shows_rank)
                 || (has_seen_recovery && state.count_voters() >= self.majority);
             let must_ask_again =
                 round.is_split && (has_late_vote || has_recovered || looked_like_holder);

@@ -40,6 +40,8 @@ pub(super) struct Round {
     /// Whether the claim will have a majority once the contenders that yield to it have released
     /// their votes.
     pub(super) can_win: bool,
+    /// Whether a server has voted for a call that may give up soon.
+    pub(super) shows_rank: bool,
     pub(super) skipped: Skipped,
 }
 
@@ -108,11 +110,13 @@ impl Ballot {
         if self.shows_holder(majority) {
             return self.votes.len();
         }
-        let ranks = self
-            .refusals
-            .iter()
-            .filter_map(|refusal| Rank::of_uuid(refusal.holder?));
-        self.votes.len() + ranks.filter(|rank| yields(*rank)).count()
+        self.votes.len() + self.ranks().filter(|rank| yields(*rank)).count()
+    }
+
+    /// Returns the ranks of the values that the refusals show.
+    fn ranks(&self) -> impl Iterator<Item = Rank> {
+        let refusals = self.refusals.iter();
+        refusals.filter_map(|refusal| Rank::of_uuid(refusal.holder?))
     }
 
     /// Returns how many servers are up but in their `restart_grace` period.
@@ -167,10 +171,12 @@ impl Quorum {
             let missing = self.majority - ballot.votes.len();
             let ttls = ballot.refusals.iter().map(|refusal| refusal.ttl);
             let ttl = nth_smallest_ttl(ttls.collect(), missing);
+            let shows_rank = ballot.ranks().next().is_some();
             return Ok(Round {
                 attempt: Attempt::NotGranted { ttl, holder: None },
                 is_split: !ballot.shows_holder(self.majority),
                 can_win: ballot.expected_votes(self.majority, yields) >= self.majority,
+                shows_rank,
                 skipped: ballot.skipped,
             });
         }
@@ -198,6 +204,7 @@ impl Quorum {
             attempt: attempt?,
             is_split: false,
             can_win: false,
+            shows_rank: false,
             skipped: Skipped::default(),
         })
     }

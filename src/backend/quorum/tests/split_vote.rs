@@ -330,6 +330,20 @@ async fn p13_an_earlier_claim_of_the_same_call_is_not_mistaken_for_a_holder() {
     assert!(has_won);
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_undecided_call_does_not_wait_for_a_value_without_a_rank() {
+    let f = Fixture::new(3);
+    let [ours] = ranked_values();
+    f.stores[0].always(Some(InjectedFault::Fail));
+    f.stores[1].always(Some(InjectedFault::Lag(DISTANCE)));
+    f.taken_at(1, "a leftover key").await;
+    let claim = f.claim(&ours);
+    f.quorum.take_over_undecided(&claim);
+    let attempt = f.quorum.try_acquire(&claim, Fences::floor(1), TIMEOUT);
+    assert!(matches!(attempt.await, Ok(Attempt::NotGranted { .. })));
+    assert_eq!(f.stores[1].calls("acquire"), 1);
+}
+
 /// Makes member 4 one that is frozen, and known to be.
 async fn freeze_last_of_five(f: &Fixture) {
     f.stores[4].always(Some(InjectedFault::Hang));
