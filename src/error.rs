@@ -389,6 +389,8 @@ pub struct Cause {
     reason: Option<RefusalReason>,
     /// See [`Fault::has_set_nothing`].
     has_set_nothing: bool,
+    /// See [`Fault::combining`].
+    includes_timeout: bool,
 }
 
 impl Cause {
@@ -404,6 +406,7 @@ impl Cause {
             error,
             reason: None,
             has_set_nothing: false,
+            includes_timeout: false,
         }
     }
 
@@ -414,6 +417,7 @@ impl Cause {
             error: Arc::from(cause),
             reason: None,
             has_set_nothing: false,
+            includes_timeout: false,
         }
     }
 
@@ -621,10 +625,18 @@ impl Fault {
         self.cause.downcast_ref().is_some_and(is_reply)
     }
 
+    /// Records that this fault stands for the `faults` of several servers. It counts as a timeout
+    /// if any of them does.
+    pub(crate) fn combining(mut self, faults: &[Self]) -> Self {
+        self.cause.includes_timeout = faults.iter().any(Self::is_timeout);
+        self
+    }
+
     /// Returns `true` if the server has neither replied nor reported an error.
     pub(crate) fn is_timeout(&self) -> bool {
         let error = self.cause.downcast_ref::<io::Error>();
-        error.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut)
+        self.cause.includes_timeout
+            || error.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut)
     }
 
     /// Returns `true` if the request ran, but too few replicas confirmed it (P14).

@@ -3,14 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::{FutureExt, Stream, StreamExt};
 
-use crate::backend::claim::Claim;
 use crate::error::Fault;
 
 pub(crate) type BackendFuture<'a, T> = BoxFuture<'a, Result<T, Fault>>;
@@ -43,10 +41,17 @@ impl<'a, T: Send + 'a> Replies<'a, T> {
         }
     }
 
+    /// Wraps a stream that yields exactly one reply for each claim.
+    pub(in crate::backend) fn from_stream(
+        replies: impl Stream<Item = Indexed<T>> + Send + 'a,
+    ) -> Self {
+        Self(Requests::Several(replies.boxed()))
+    }
+
     /// Sends a separate request for each claim, concurrently.
-    pub(in crate::backend) fn individually(
-        claims: &'a [Arc<Claim>],
-        request: impl Fn(&'a Arc<Claim>) -> BackendFuture<'a, T>,
+    pub(in crate::backend) fn individually<C>(
+        claims: &'a [C],
+        request: impl Fn(&'a C) -> BackendFuture<'a, T>,
     ) -> Self {
         if let [claim] = claims {
             return Self(Requests::One(Some(request(claim))));
@@ -58,12 +63,12 @@ impl<'a, T: Send + 'a> Replies<'a, T> {
     /// Sends one request for up to `max_len` claims from the same group. A claim is sent `alone` if
     /// it has no group or is the only one in its group. The same happens if the group's request is
     /// refused or gives no answer for that claim.
-    pub(in crate::backend) fn in_groups<Group: Ord, Together>(
-        claims: &'a [Arc<Claim>],
+    pub(in crate::backend) fn in_groups<C: Clone + Sync, Group: Ord, Together>(
+        claims: &'a [C],
         max_len: usize,
-        group_of: impl Fn(&Claim) -> Option<Group>,
-        together: impl Fn(Vec<Arc<Claim>>) -> Together,
-        alone: impl Fn(&'a Arc<Claim>) -> BackendFuture<'a, T> + Copy + Send + 'a,
+        group_of: impl Fn(&C) -> Option<Group>,
+        together: impl Fn(Vec<C>) -> Together,
+        alone: impl Fn(&'a C) -> BackendFuture<'a, T> + Copy + Send + 'a,
     ) -> Self
     where
         Together: Future<Output = GroupReply<T>> + Send + 'a,
@@ -85,13 +90,13 @@ impl<'a, T: Send + 'a> Replies<'a, T> {
                 singles.push(*index);
                 continue;
             }
-            let group = indices.iter().map(|index| Arc::clone(&claims[*index]));
+            let group = indices.iter().map(|index| claims[*index].clone());
             let request = together(group.collect());
             let replies = resolve_group(claims, indices.to_vec(), request, alone);
             requests.push(replies.flatten_stream().boxed());
         }
         requests.push(send_individually(claims, singles, alone));
-        Self(Requests::Several(stream::select_all(requests).boxed()))
+        Self::from_stream(stream::select_all(requests))
     }
 }
 
@@ -125,11 +130,11 @@ pub(in crate::backend) fn unanswered_if_refused<T>(
 
 /// Awaits the request for the claims at `indices`. Yields the answers that it contained, followed
 /// by the replies to individual requests for the remaining claims.
-async fn resolve_group<'a, T: Send + 'a>(
-    claims: &'a [Arc<Claim>],
+async fn resolve_group<'a, C: Sync, T: Send + 'a>(
+    claims: &'a [C],
     indices: Vec<usize>,
     request: impl Future<Output = GroupReply<T>>,
-    alone: impl Fn(&'a Arc<Claim>) -> BackendFuture<'a, T>,
+    alone: impl Fn(&'a C) -> BackendFuture<'a, T>,
 ) -> impl Stream<Item = Indexed<T>> {
     let mut answered = Vec::with_capacity(indices.len());
     let mut unanswered = Vec::new();
@@ -147,10 +152,10 @@ async fn resolve_group<'a, T: Send + 'a>(
     stream::iter(answered).chain(send_individually(claims, unanswered, alone))
 }
 
-fn send_individually<'a, T: Send + 'a>(
-    claims: &'a [Arc<Claim>],
+fn send_individually<'a, C, T: Send + 'a>(
+    claims: &'a [C],
     indices: impl IntoIterator<Item = usize>,
-    request: impl Fn(&'a Arc<Claim>) -> BackendFuture<'a, T>,
+    request: impl Fn(&'a C) -> BackendFuture<'a, T>,
 ) -> BoxStream<'a, Indexed<T>> {
     let requests = FuturesUnordered::new();
     for index in indices {
@@ -162,11 +167,13 @@ fn send_individually<'a, T: Send + 'a>(
 #[cfg(test)]
 mod tests {
     use std::future::{pending, ready};
+    use std::sync::Arc;
     use std::time::Duration;
 
     use parking_lot::Mutex;
 
     use super::*;
+    use crate::backend::Claim;
     use crate::types::key::Key;
     use crate::types::kind::Kind;
 
@@ -178,7 +185,7 @@ mod tests {
         values.iter().map(claim).map(Arc::new).collect()
     }
 
-    fn group_of(claim: &Claim) -> Option<char> {
+    fn group_of(claim: &Arc<Claim>) -> Option<char> {
         claim.value.chars().next().filter(|letter| *letter != '-')
     }
 

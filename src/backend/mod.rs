@@ -6,6 +6,7 @@ mod fan_out;
 mod grouping;
 mod in_grace;
 pub(crate) mod memory;
+mod patient;
 pub(crate) mod quorum;
 pub(crate) mod redis;
 pub(crate) mod reply;
@@ -37,6 +38,7 @@ use crate::types::kind::Kind;
 pub(crate) use crate::backend::claim::Claim;
 pub(crate) use crate::backend::grouping::{BackendFuture, Replies};
 pub(crate) use crate::backend::in_grace::InGrace;
+pub(crate) use crate::backend::patient::PatientClaim;
 pub(crate) use crate::backend::reply::{
     Adoption, Attempt, Fences, Freed, Grant, HeartbeatReply, KeepReply, LeaseStatus, PushSupport,
     QueuePosition,
@@ -292,6 +294,18 @@ pub(crate) trait Backend: Send + Sync + 'static {
     }
 
     // Optional: peculiarities of some stores.
+
+    /// Like [`renew`](Self::renew), but for a store that may be too slow for ordinary timeouts. The
+    /// caller may discard a reply, so the store must not release anything because of it.
+    ///
+    /// The default fails without a request, which suits a store whose replies are never late.
+    fn renew_patiently<'a>(
+        &'a self,
+        claims: &'a [PatientClaim],
+        _timeout: Duration,
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::individually(claims, |_| unsupported(&self.server()))
+    }
 
     /// Returns the store as a [`Voting`] one, if it is a quorum.
     fn voting(&self) -> Option<&dyn Voting> {

@@ -147,8 +147,11 @@ impl Builder {
 
     /// Sets the timeout for a single Redis command.
     ///
-    /// A command that times out is retried when possible. Renewals are also limited to a third of
-    /// the time remaining on the lease.
+    /// A command that times out is retried when possible. The watchdog's renewals time out sooner
+    /// if a third of the remaining lease is shorter. After a timeout, the watchdog also sends a
+    /// renewal that waits much longer, so a held lease
+    /// [survives a slow server](crate::guide::failures#redis-is-slow). Your own calls do not, so
+    /// choose a timeout that is longer than your usual round trip.
     ///
     /// Opening a connection takes several round trips, so it is allowed 5 seconds even if this
     /// timeout is shorter. A command is also given extra time when the delay is not the server's

@@ -25,6 +25,7 @@
 //! | not renewed automatically, and still owed its TTL | immediately, once | none |
 //! | renewed by the watchdog | `renew_every` after the request was sent | none |
 //! | renewed by the holder | `renew_every` after the request was sent | same as after the grant |
+//! | renewed patiently | `renew_every` after the request was sent | in place of the next retry |
 //! | checked | unchanged | none, or at the key's expiry if it expires early and is not being renewed |
 //! | no reply | soon, if a renewal was due | soon, if no renewal was due |
 //! | Redis reports a change | unchanged | immediately, but not before the first check |
@@ -178,6 +179,20 @@ impl RenewalPlan {
         }
     }
 
+    /// Records a patient renewal until `deadline`. Ordinary requests are still failing, so their
+    /// retries continue as checks (M1).
+    pub(super) fn renewed_patiently(&mut self, deadline: Moment, now: Moment) {
+        if self.phase == Phase::Idle {
+            self.check_at = self.check_at.min(self.renew_at);
+        }
+        self.granted_until = self.granted_until.max(deadline);
+        self.plan_renewal(now);
+        if self.is_overdue(now) {
+            // The next renewal will probably take as long, so there is no time for a pause.
+            self.renew_at = now;
+        }
+    }
+
     /// Records that a check found the key is still ours. If `deadline` is known, the key lives at
     /// least until then.
     pub(super) fn checked(&mut self, deadline: Option<Moment>, now: Moment) {
@@ -260,7 +275,7 @@ impl RenewalPlan {
         self.renew_at = now;
     }
 
-    fn is_renewal_due(&self, now: Moment) -> bool {
+    pub(super) fn is_renewal_due(&self, now: Moment) -> bool {
         let early = match self.renew_every {
             Some(every) if self.failing_since.is_none() => {
                 RENEWAL_COALESCE_WINDOW.min(every / RENEWAL_COALESCE_DIVISOR)

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | the watchdog's main loop | `task.rs` |
 //! | renewal | `renew.rs` |
+//! | renewal while the store is slow | `patient.rs` |
 //! | release, on drop or by `unlock` | `release/` |
 //! | loss | `loss.rs` |
 //! | `into_lease` | `owned_lock/transfer.rs` |
@@ -37,6 +38,7 @@ mod close;
 mod in_flight;
 mod loss;
 mod owned_lock;
+mod patient;
 mod release;
 mod renew;
 mod reports;

@@ -69,10 +69,7 @@ impl Quorum {
         let mut no = self.servers.len() - agreeing.len() - requests.outstanding();
         let mut faults = Vec::new();
         while yes < self.majority && no <= self.minority() {
-            let outstanding = requests.outstanding();
-            let can_be_yes = yes + outstanding >= self.majority;
-            let can_be_no = no + outstanding > self.minority();
-            if !can_be_yes && !can_be_no {
+            if !self.can_be_decided(yes, no, requests.outstanding()) {
                 return Err(self.no_majority(&faults));
             }
             if let Some((member, reply)) = requests.next().await {
@@ -84,6 +81,11 @@ impl Quorum {
             }
         }
         Ok(yes >= self.majority)
+    }
+
+    /// Returns whether the `outstanding` replies can complete a majority, or rule one out.
+    pub(super) fn can_be_decided(&self, yes: usize, no: usize, outstanding: usize) -> bool {
+        yes + outstanding >= self.majority || no + outstanding > self.minority()
     }
 
     /// Like [`majority_of`](Self::majority_of), but if a majority says yes, `is_yes` is also called
@@ -134,7 +136,9 @@ impl Quorum {
         };
         let mut refusals = faults.iter().filter(|fault| fault.permanent);
         let refusal_reason = refusals.find_map(Fault::reason);
-        Fault::new(permanent > self.minority(), &self.name, cause).because(refusal_reason)
+        Fault::new(permanent > self.minority(), &self.name, cause)
+            .because(refusal_reason)
+            .combining(faults)
     }
 
     /// If a majority is only unavailable because some servers are in their `restart_grace` period,

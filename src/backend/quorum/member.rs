@@ -157,7 +157,7 @@ impl Member for Server {
         claims: &'a [Arc<Claim>],
         timeout: Duration,
     ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
-        let request = self.renew_mutexes(claims, timeout);
+        let request = self.renew_mutexes(claims, None, timeout);
         Box::pin(send_if_possible(self, claims, request))
     }
 

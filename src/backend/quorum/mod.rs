@@ -62,6 +62,7 @@ mod list;
 mod majority;
 mod member;
 mod nomination;
+mod patient;
 mod release;
 mod renew;
 mod repair;
@@ -85,7 +86,8 @@ use crate::backend::reply::WatchReply;
 use crate::backend::server_health::{Access, Report, ServerHealth};
 use crate::backend::{
     Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, LeaseStatus, Listen, Listing, MAX_LEASES_PER_REQUEST, Replies, Voting,
+    HeartbeatReply, LeaseStatus, Listen, Listing, MAX_LEASES_PER_REQUEST, PatientClaim, Replies,
+    Voting,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -276,6 +278,14 @@ impl Backend for Quorum {
             |group| async move { self.renew_many(&group, timeout).await },
             move |claim| Box::pin(self.renew_one(claim, listen, timeout)),
         )
+    }
+
+    fn renew_patiently<'a>(
+        &'a self,
+        claims: &'a [PatientClaim],
+        timeout: Duration,
+    ) -> Replies<'a, LeaseStatus> {
+        self.renew_patiently(claims, timeout)
     }
 
     fn check<'a>(

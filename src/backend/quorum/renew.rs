@@ -209,7 +209,7 @@ impl Quorum {
 
 /// The servers' replies for one claim.
 #[derive(Default)]
-struct Tally {
+pub(super) struct Tally {
     /// One entry per server that has the key, with the key's deadline if the server reported one.
     deadlines: Vec<Option<Moment>>,
     /// The number of servers on which the key does not exist.
@@ -221,7 +221,7 @@ struct Tally {
 }
 
 impl Tally {
-    fn add(&mut self, member: usize, status: LeaseStatus) {
+    pub(super) fn add(&mut self, member: usize, status: LeaseStatus) {
         match status {
             LeaseStatus::Ours { deadline } => self.deadlines.push(deadline),
             LeaseStatus::Lost(LostReason::Stolen) => self.stolen += 1,
@@ -233,17 +233,17 @@ impl Tally {
     }
 
     /// Returns how many servers do not have the claim's key.
-    fn count_without_key(&self) -> usize {
+    pub(super) fn count_without_key(&self) -> usize {
         self.removed + self.stolen
     }
 
-    fn replies(&self) -> usize {
+    pub(super) fn replies(&self) -> usize {
         self.deadlines.len() + self.count_without_key()
     }
 
     /// Returns the time until which a majority will keep the key, or `None` if any server did not
     /// report a deadline.
-    fn deadline(&self, majority: usize) -> Option<Moment> {
+    pub(super) fn deadline(&self, majority: usize) -> Option<Moment> {
         if self.deadlines.contains(&None) {
             return None;
         }
@@ -251,7 +251,7 @@ impl Tally {
         Some(majority_deadline(deadlines, majority))
     }
 
-    fn lost_reason(&self) -> LostReason {
+    pub(super) fn lost_reason(&self) -> LostReason {
         if self.stolen >= self.removed {
             LostReason::Stolen
         } else {

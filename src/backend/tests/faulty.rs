@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use crate::backend::memory::Memory;
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, KeepReply, LeaseStatus, Listen, Listing, Replies,
+    HeartbeatReply, KeepReply, LeaseStatus, Listen, Listing, PatientClaim, Replies,
 };
 use crate::error::{Cause, Fault, LostReason};
 use crate::types::holder::Holders;
@@ -49,6 +49,8 @@ pub(crate) enum InjectedFault {
     Lag(Duration),
     /// The request runs after this delay, and its reply takes as long again.
     RoundTrip(Duration),
+    /// The request runs immediately, but times out unless it can wait this long for its reply.
+    SlowReply(Duration),
     /// The request waits until the fault is [changed](Faulty::always), or until it times out.
     Freeze,
     /// A request that can set a key is never answered, and only runs when [`Faulty::run_late`] is
@@ -261,6 +263,14 @@ impl Faulty {
                 tokio::time::sleep(one_way).await;
                 reply
             }
+            Some(InjectedFault::SlowReply(time)) => {
+                let reply = arrive().await;
+                tokio::time::sleep(time.min(timeout)).await;
+                if time > timeout {
+                    return Err(Fault::no_reply(&self.server(), "no answer in time"));
+                }
+                reply
+            }
             Some(InjectedFault::Freeze) => {
                 let thawed = tokio::time::timeout(timeout, self.fault_changed.notified());
                 thawed.await.map_err(|_| temporary_fault())?;
@@ -342,6 +352,19 @@ impl Backend for Faulty {
             let claims = slice::from_ref(claim);
             let call = async move { self.memory.renew(claims, listen, timeout).only().await };
             self.request("renew", |state| &mut state.renewals, timeout, REMOVED, call)
+        })
+    }
+
+    /// Unlike a real store, this also delivers replies that are no longer wanted.
+    fn renew_patiently<'a>(
+        &'a self,
+        claims: &'a [PatientClaim],
+        timeout: Duration,
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::individually(claims, |patient| {
+            let claims = slice::from_ref(&patient.claim);
+            let call = async move { self.memory.renew(claims, Listen::Yes, timeout).only().await };
+            self.request_uncounted("renew_patiently", timeout, call)
         })
     }
 

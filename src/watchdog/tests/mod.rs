@@ -1,5 +1,6 @@
 mod loss;
 mod overload;
+mod patient;
 mod release;
 mod renewal;
 mod unpolled;
@@ -83,8 +84,12 @@ impl Fixture {
     }
 
     fn user_with(&self, key: &str, options: Options) -> User {
+        self.enter(key, &checked(options))
+    }
+
+    fn enter(&self, key: &str, options: &CheckedOptions) -> User {
         let key = key_of(key);
-        match self.core.table.enter(&key, &checked(options), Entry::Wait) {
+        match self.core.table.enter(&key, options, Entry::Wait) {
             Arrival::Turn(waiter) | Arrival::Behind(waiter) => User {
                 core: Arc::clone(&self.core),
                 state: Arc::clone(&waiter.key_state),
@@ -103,7 +108,8 @@ impl Fixture {
     pub(super) async fn win(&self, mut user: User) -> SingleKeyLock {
         let key = Arc::clone(&user.state.key);
         let value = format!("value of {}", key.name());
-        let claim = Arc::new(Claim::new(key, value.into(), Kind::Mutex, TTL));
+        let ttl = user.waiter.options.ttl;
+        let claim = Arc::new(Claim::new(key, value.into(), Kind::Mutex, ttl));
         let fences = Fences::floor(1_000);
         let grant = self.store.acquire(&claim, fences, TTL).await.unwrap();
         let Attempt::Granted { fences, deadline } = grant else {

@@ -5,6 +5,7 @@ mod fence;
 mod holder;
 mod member;
 mod nomination;
+mod patient;
 mod release;
 mod renew;
 mod simultaneous_tries;

@@ -16,7 +16,7 @@ use crate::backend::reply::{Committed, MultiKeyReply, WatchReply};
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
     HeartbeatReply, IfTaken, KeepReply, LeaseStatus, Listen, Listing, MAX_KEYS_PER_REQUEST,
-    MAX_LEASES_PER_REQUEST, Replies,
+    MAX_LEASES_PER_REQUEST, PatientClaim, Replies,
 };
 use crate::types::holder::Holders;
 use crate::types::key::Key;
@@ -99,17 +99,26 @@ impl Backend for Server {
         Replies::in_groups(
             claims,
             MAX_LEASES_PER_REQUEST,
-            |claim| Some((self.slot(&claim.key)?, claim.kind == Kind::Mutex)),
-            |group| async move {
-                match group[0].kind {
-                    Kind::Mutex => self.renew_mutexes(&group, timeout).await,
-                    _ => self.renew_shared(&group, timeout).await,
-                }
-            },
+            |claim| self.renewal_group(claim),
+            |group| async move { self.renew_group(&group, None, timeout).await },
             move |claim| match claim.kind {
-                Kind::Mutex => Box::pin(self.renew_mutex(claim, listen, timeout)),
-                _ => Box::pin(self.renew_one_shared(claim, timeout)),
+                Kind::Mutex => Box::pin(self.renew_mutex(claim, listen, None, timeout)),
+                _ => Box::pin(self.renew_one_shared(claim, None, timeout)),
             },
+        )
+    }
+
+    fn renew_patiently<'a>(
+        &'a self,
+        claims: &'a [PatientClaim],
+        timeout: Duration,
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::in_groups(
+            claims,
+            MAX_LEASES_PER_REQUEST,
+            |patient| self.renewal_group(&patient.claim),
+            |group| async move { self.renew_group_patiently(&group, timeout).await },
+            move |patient| Box::pin(self.renew_one_patiently(patient, timeout)),
         )
     }
 

@@ -16,6 +16,7 @@ mod list;
 mod masters;
 mod multi_key;
 mod name_conflicts;
+mod patient;
 mod queue;
 mod release;
 mod renew;

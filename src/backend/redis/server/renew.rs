@@ -1,4 +1,6 @@
 //! Renews held locks, and checks whether they are still held.
+//!
+//! `patient` is only set for a patient renewal (`patient.rs`), and then has the same claims.
 
 use std::slice;
 use std::sync::Arc;
@@ -13,8 +15,9 @@ use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::{CallProgress, ScriptCall};
 use crate::backend::redis::server::reply::{Confirmed, Reply, remaining};
-use crate::backend::{Claim, LeaseStatus, Listen};
+use crate::backend::{Claim, LeaseStatus, Listen, PatientClaim};
 use crate::error::{Fault, LostReason};
+use crate::types::kind::Kind;
 use crate::types::options::whole_millis;
 
 // Reply codes of the renewal scripts.
@@ -26,11 +29,30 @@ const CHECK_STOLEN: i64 = -3;
 const UNREADABLE: i64 = -4;
 
 impl Server {
+    /// Returns a value that is the same for claims that can be renewed in one request.
+    pub(super) fn renewal_group(&self, claim: &Claim) -> Option<impl Ord + use<>> {
+        Some((self.slot(&claim.key)?, claim.kind == Kind::Mutex))
+    }
+
+    /// Renews the claims of one [`renewal_group`](Self::renewal_group).
+    pub(super) async fn renew_group(
+        &self,
+        claims: &[Arc<Claim>],
+        patient: Option<&[PatientClaim]>,
+        timeout: Duration,
+    ) -> GroupReply<LeaseStatus> {
+        match claims[0].kind {
+            Kind::Mutex => self.renew_mutexes(claims, patient, timeout).await,
+            _ => self.renew_shared(claims, patient, timeout).await,
+        }
+    }
+
     /// Extends the TTL of a mutex's key if it still holds the claim's value.
     pub(super) async fn renew_mutex(
         &self,
         claim: &Arc<Claim>,
         listen: Listen,
+        patient: Option<&[PatientClaim]>,
         timeout: Duration,
     ) -> Result<LeaseStatus, Fault> {
         let deadline = Instant::now() + timeout;
@@ -39,6 +61,7 @@ impl Server {
         let arguments = value_and_ttl(claim, ttl);
         let call = ScriptCall {
             wants_tracking: listen == Listen::Yes,
+            patient,
             ..ScriptCall::new(Script::Renew, &keys, &arguments)
         };
         let claims = slice::from_ref(claim);
@@ -57,6 +80,7 @@ impl Server {
     pub(in crate::backend) async fn renew_mutexes(
         &self,
         claims: &[Arc<Claim>],
+        patient: Option<&[PatientClaim]>,
         timeout: Duration,
     ) -> GroupReply<LeaseStatus> {
         let deadline = Instant::now() + timeout;
@@ -66,6 +90,7 @@ impl Server {
         let call = ScriptCall {
             wants_tracking: true,
             has_fallback: true,
+            patient,
             ..ScriptCall::new(Script::RenewMany, &keys, &arguments)
         };
         let on_progress = |progress: CallProgress<'_>| {
@@ -82,30 +107,40 @@ impl Server {
     pub(super) async fn renew_one_shared(
         &self,
         claim: &Arc<Claim>,
+        patient: Option<&[PatientClaim]>,
         timeout: Duration,
     ) -> Result<LeaseStatus, Fault> {
         let deadline = Instant::now() + timeout;
         let claims = slice::from_ref(claim);
         let ttl = self.renewal_ttl(claim);
-        let reply = self.send_shared_renewal(claims, &[ttl], timeout).await?;
+        let reply = self
+            .send_shared_renewal(claims, &[ttl], patient, timeout)
+            .await?;
         let status = renewal_status(&reply, ttl, deadline).await?;
-        self.remove_if_lost(&reply.connection, claim, status);
+        if patient.is_none() {
+            self.remove_if_lost(&reply.connection, claim, status);
+        }
         Ok(status)
     }
 
     /// Renews several leases on shared locks. The result is `None` for each one that needs its own
     /// request.
-    pub(super) async fn renew_shared(
+    async fn renew_shared(
         &self,
         claims: &[Arc<Claim>],
+        patient: Option<&[PatientClaim]>,
         timeout: Duration,
     ) -> GroupReply<LeaseStatus> {
         let deadline = Instant::now() + timeout;
         let ttls = self.renewal_ttls(claims);
-        let reply = self.send_shared_renewal(claims, &ttls, timeout).await?;
+        let reply = self
+            .send_shared_renewal(claims, &ttls, patient, timeout)
+            .await?;
         let statuses = renewal_statuses(&reply, &ttls, deadline).await?;
         for (status, claim) in statuses.iter().zip(claims) {
-            if let Some(status) = status {
+            if let Some(status) = status
+                && patient.is_none()
+            {
                 self.remove_if_lost(&reply.connection, claim, *status);
             }
         }
@@ -118,12 +153,20 @@ impl Server {
         &self,
         claims: &[Arc<Claim>],
         ttls: &[Duration],
+        patient: Option<&[PatientClaim]>,
         timeout: Duration,
     ) -> Result<Reply, Fault> {
         let arguments = values_and_ttls(claims, ttls);
         let on_progress = |progress: CallProgress<'_>| count_renewal(claims, progress);
-        self.call_with_weights(Script::SharedRenew, claims, arguments, timeout, on_progress)
-            .await
+        self.call_with_weights(
+            Script::SharedRenew,
+            claims,
+            arguments,
+            patient,
+            timeout,
+            on_progress,
+        )
+        .await
     }
 
     /// Returns the TTL that a renewal should request now.
@@ -189,7 +232,14 @@ impl Server {
         let claims = slice::from_ref(claim);
         let arguments = vec![Argument::Text(&claim.value)];
         let reply = self
-            .call_with_weights(Script::SharedCheck, claims, arguments, timeout, |_| ())
+            .call_with_weights(
+                Script::SharedCheck,
+                claims,
+                arguments,
+                None,
+                timeout,
+                |_| (),
+            )
             .await?;
         let status = check_status(&reply, reply.number()?);
         self.remove_if_lost(&reply.connection, claim, status);

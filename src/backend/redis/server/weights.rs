@@ -22,7 +22,7 @@ use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::{CallProgress, ScriptCall};
 use crate::backend::redis::server::renew::{count_renewal, renewal_status};
 use crate::backend::redis::server::reply::Reply;
-use crate::backend::{Claim, LeaseStatus};
+use crate::backend::{Claim, LeaseStatus, PatientClaim};
 use crate::error::{Fault, LostReason};
 
 impl Server {
@@ -33,6 +33,7 @@ impl Server {
         script: Script,
         claims: &[Arc<Claim>],
         mut arguments: Vec<Argument<'_>>,
+        patient: Option<&[PatientClaim]>,
         timeout: Duration,
         on_progress: impl Fn(CallProgress<'_>) + Copy + Send + Sync,
     ) -> Result<Reply, Fault> {
@@ -45,6 +46,7 @@ impl Server {
             arguments.extend(claims.iter().map(|claim| Argument::Number(claim.weight())));
             let call = ScriptCall {
                 has_fallback: true,
+                patient,
                 ..ScriptCall::new(script, &keys, &arguments)
             };
             let reply = match self.call_with(call, timeout, on_progress).await {
@@ -52,7 +54,10 @@ impl Server {
                     if claims.len() == 1 && is_split_by_migration(&fault) =>
                 {
                     let keys = keys_during_migration(&claims[0]);
-                    let call = ScriptCall::new(script, &keys, &arguments);
+                    let call = ScriptCall {
+                        patient,
+                        ..ScriptCall::new(script, &keys, &arguments)
+                    };
                     self.call_with(call, timeout, on_progress).await?
                 }
                 reply => reply?,
@@ -95,7 +100,8 @@ impl Server {
     /// Removes a lost claim from the holders in the background, if it had a weight.
     ///
     /// The claim may have lost only its weight and still be listed as a holder, and a lost guard
-    /// does not release anything. If the removal fails, the lease expires with its TTL.
+    /// does not release anything. If the removal fails, the lease expires with its TTL. So it does
+    /// after a patient renewal, which must not call this because its reply may be discarded (M3).
     ///
     /// A claim that is still waiting is left alone. It will retry with the same value, and the
     /// removal could run after its next grant, which would break exclusion (P1).
