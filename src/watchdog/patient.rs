@@ -7,8 +7,8 @@
 //! # Invariants
 //!
 //! * **M1** A claim has at most one patient renewal. The ordinary retries continue alongside it,
-//!   and as checks after it has succeeded. Only they replace connections, repair a quorum's
-//!   servers and report failures.
+//!   and as checks after it has succeeded. Only they affect the timeouts of a connection, repair
+//!   a quorum's servers and report failures.
 //! * **M2** A patient renewal is never sent or resent for a lease that is released or lost (P5).
 //! * **M3** Its reply is discarded if another renewal has succeeded in the meantime, or if the key
 //!   is known to have another master. An old master can neither extend nor end the lease.

@@ -44,8 +44,6 @@ impl Server {
     }
 
     /// Runs a renewal until its master is replaced (M3), no claim needs it (M4), or it times out.
-    ///
-    /// This timeout fires before the request's own, which would count against the connection (M1).
     async fn while_useful<T>(
         &self,
         group: &[PatientClaim],

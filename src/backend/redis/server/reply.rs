@@ -31,6 +31,8 @@ pub(in crate::backend) struct Reply {
     pub(super) sent: Moment,
     /// How much the call's deadline was extended because a failover held it back.
     pub(super) extra_time: Duration,
+    /// Whether the request was a patient renewal.
+    pub(super) is_patient: bool,
     pub(super) value: Value,
 }
 
@@ -58,9 +60,13 @@ impl Reply {
     /// failover may undo it.
     pub(super) async fn confirm(&self, deadline: Instant) -> Result<Confirmed, Fault> {
         if let Some(required) = self.connection.required_replicas {
-            let deadline = deadline + self.extra_time;
-            // Box this future, so that it doesn't bloat the future of every request.
-            Box::pin(self.connection.wait_for_replicas(required, deadline)).await?;
+            // Box these futures, so that they don't bloat the future of every request.
+            if self.is_patient {
+                Box::pin(self.connection.wait_for_replicas_patiently(required)).await?;
+            } else {
+                let deadline = deadline + self.extra_time;
+                Box::pin(self.connection.wait_for_replicas(required, deadline)).await?;
+            }
         }
         Ok(Confirmed { sent: self.sent })
     }
