@@ -42,6 +42,8 @@ use crate::util::clock::Moment;
 const RETRIES_PER_RENEWAL: u32 = 8;
 pub(super) const MIN_RETRY: Duration = Duration::from_millis(1);
 const MAX_RETRY: Duration = Duration::from_millis(500);
+/// See [`retry_time`].
+const MAX_STEPS_PER_PAUSE: u64 = 8;
 /// The delay before the watchdog first checks a lease, counted from the grant or from a renewal by
 /// the holder. Redis only reports changes from that check on. Most leases end sooner, so they cost
 /// neither a check nor an entry in the server's tracking table.
@@ -226,7 +228,7 @@ impl RenewalPlan {
         // Leave time for several attempts before the lease expires (P13).
         let max_pause = self.granted_until.since(now) / 4;
         let pause = self.retry_after().min(max_pause).max(MIN_RETRY);
-        let retry_at = now + jittered(pause);
+        let retry_at = retry_time(now, pause);
         if self.renew_at <= now {
             self.renew_at = retry_at;
         } else {
@@ -354,8 +356,19 @@ impl RenewalPlan {
     }
 }
 
+/// Returns a random time about `pause` from now, rounded down so that the retries of many leases fall
+/// on a few moments and are batched. A busy server reads only a few kilobytes from a connection
+/// between two slow commands, so hundreds of separate retries would crowd out the patient renewals.
+fn retry_time(now: Moment, pause: Duration) -> Moment {
+    // A power of two gives leases with similar pauses the same steps.
+    let step = (pause.as_nanos() as u64 / MAX_STEPS_PER_PAUSE).next_power_of_two();
+    Moment::from_nanos((now + jittered(pause)).nanos() / step * step)
+}
+
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     const TTL: Duration = Duration::from_secs(1);
@@ -558,6 +571,18 @@ mod tests {
         assert_eq!(plan.due(retry_at), Some(LeaseRequest::Renew));
         plan.sent();
         assert_eq!(plan.failed(retry_at), retry_at.since(now));
+    }
+
+    #[test]
+    fn the_retries_of_leases_that_fail_together_fall_on_a_few_moments() {
+        let retry_at = |micros| {
+            let (mut plan, _) = after_first_check();
+            plan.sent();
+            plan.failed(START + EVERY + Duration::from_micros(micros));
+            plan.next_request_at()
+        };
+        let moments: BTreeSet<_> = (0..500).map(retry_at).collect();
+        assert!((2..=10).contains(&moments.len()), "{moments:?}");
     }
 
     #[test]
