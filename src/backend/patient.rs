@@ -6,11 +6,14 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::Claim;
+use crate::util::clock::Moment;
 
 /// A claim that is being renewed patiently.
 #[derive(Clone)]
 pub(crate) struct PatientClaim {
     pub(crate) claim: Arc<Claim>,
+    /// When the ordinary request that timed out was sent.
+    pub(crate) unanswered_since: Moment,
     /// Cancelled when this renewal is over, when another one succeeds, or when the claim leaves the
     /// lock table.
     pub(crate) ended: CancellationToken,

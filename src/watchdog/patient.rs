@@ -22,6 +22,7 @@ use futures_util::StreamExt;
 
 use crate::backend::{LeaseStatus, PatientClaim};
 use crate::table::{LeaseRef, Requester};
+use crate::util::clock::Moment;
 use crate::watchdog::LockerCore;
 use crate::watchdog::reports::report_renewed;
 
@@ -30,12 +31,14 @@ use crate::watchdog::reports::report_renewed;
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 
 impl LockerCore {
-    /// Starts a patient renewal of the leases that need one. `close` does not wait for it.
+    /// Starts a patient renewal of the leases that need one, after requests that were sent at `sent`
+    /// have timed out. `close` does not wait for it.
     pub(super) fn after_timeouts<'a>(
         self: &Arc<Self>,
         timed_out: impl Iterator<Item = &'a LeaseRef>,
+        sent: Moment,
     ) {
-        let begin = |held| self.table.begin_patient_renewal(held);
+        let begin = |held| self.table.begin_patient_renewal(held, sent);
         let (leases, claims): (Vec<_>, Vec<_>) = timed_out.filter_map(begin).unzip();
         if !leases.is_empty() {
             self.spawn(Arc::clone(self).renew_patiently(leases, claims));

@@ -89,7 +89,8 @@ async fn p5_a_patient_renewal_is_unwanted_before_the_watchdog_notices_the_expiry
     let f = Fixture::stopped();
     let lock = f.hold_for_ttl("k", 10).await;
     sleep(5 * SECOND).await;
-    let (_, patient) = f.core.table.begin_patient_renewal(&lock.held).unwrap();
+    let now = f.core.clock.now();
+    let (_, patient) = f.core.table.begin_patient_renewal(&lock.held, now).unwrap();
     assert!(patient.is_wanted());
     sleep(5 * SECOND).await;
     assert!(!patient.is_wanted());

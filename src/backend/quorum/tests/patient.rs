@@ -17,6 +17,7 @@ async fn slow_quorum(count: usize) -> (Fixture, Arc<Claim>) {
 async fn renew_patiently(f: &Fixture, claim: &Arc<Claim>) -> Result<LeaseStatus, Fault> {
     let claims = [PatientClaim {
         claim: Arc::clone(claim),
+        unanswered_since: Moment::default(),
         ended: CancellationToken::new(),
         is_held: Arc::new(|| true),
     }];
