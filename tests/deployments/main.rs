@@ -21,4 +21,5 @@ mod quorum;
 mod replicas;
 mod restart_grace;
 mod sentinel;
+mod slow_replies;
 mod tls;

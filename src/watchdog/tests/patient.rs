@@ -135,6 +135,22 @@ async fn p13_a_patient_renewal_on_a_dead_connection_does_not_block_the_next_inci
 }
 
 #[tokio::test(start_paused = true)]
+async fn p13_retries_do_not_wait_for_a_patient_renewal_on_a_dead_connection() {
+    for ttl in [1, 3, 10] {
+        let f = Fixture::new();
+        let lock = f.hold_for_ttl("k", ttl).await;
+        sleep(2 * FIRST_CHECK).await;
+        f.reply_after(NEVER);
+        f.until_patient_renewal().await;
+        // It takes a second timeout to replace the connection.
+        f.store.clear();
+        f.store.next([InjectedFault::SlowReply(NEVER)]);
+        sleep(2 * ttl * SECOND).await;
+        assert!(!lock.lease().is_lost(), "{ttl} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn p13_a_lease_that_ends_does_not_shorten_the_patience_of_its_batch() {
     let f = Fixture::new();
     let together = |ttl, max_hold| Options {

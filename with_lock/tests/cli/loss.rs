@@ -1,7 +1,9 @@
 //! Losing the lock while the command is running.
 
+use std::time::Duration;
+
 use rustix::process::Signal;
-use testkit::{Server, eventually_blocking};
+use testkit::{Mode, Proxy, Server, eventually_blocking};
 
 use crate::common::{Running, ask, keys_left, lives, run, with_lock};
 
@@ -29,6 +31,22 @@ fn p4_a_command_is_asked_to_stop_when_its_lock_is_removed() {
                    The command was terminated";
     assert_eq!(end.stderr.lines().last(), Some(message));
     assert_eq!(keys_left(&server), [""; 0]);
+}
+
+#[test]
+fn p13_a_command_keeps_its_lock_while_redis_is_slow() {
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    let mut command = with_lock(&server, "job -c");
+    // The default TTL is 10 s.
+    command.arg("echo in; sleep 11; echo out");
+    let mut running = Running::start(command.env("REDIS_URL", link.url()));
+    assert_eq!(running.line(), "in");
+    link.set(Mode::Pass, Mode::Delay(Duration::from_secs(2)));
+    assert_eq!(running.line(), "out");
+    link.pass();
+    let end = running.end();
+    assert_eq!(end.code, Some(0), "{end:?}");
 }
 
 #[test]

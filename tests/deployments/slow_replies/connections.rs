@@ -1,0 +1,80 @@
+//! Patient renewals on connections that are broken, closed or dead.
+
+use futures_util::future::join_all;
+
+use super::*;
+use crate::common::waiters::{tracked, within};
+
+#[tokio::test]
+async fn p13_a_lease_is_renewed_while_no_new_connection_completes() {
+    let server = [Server::start()];
+    let links = Links::to(&server);
+    let locker = scaled_down().connect(links.proxies[0].url()).await.unwrap();
+    let guard = hold(locker.mutex("k")).await;
+    let silent = Proxy::in_front_of(server[0].port);
+    silent.hold();
+    links.slow_down(2 * ROUND_TRIP);
+    links.proxies[0].redirect_to(silent.port());
+    until_renewed([&guard], TTL).await;
+}
+
+#[tokio::test]
+async fn p5_a_patient_renewal_is_not_resent_for_a_released_lock() {
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    let url = link.url() + "?protocol=resp2";
+    let locker = scaled_down().connect(url).await.unwrap();
+    // Load the script of a release. Readers use one script for single and shared renewals.
+    hold(locker.reader("k")).await.unlock().await.unwrap();
+    let (released, kept) = tokio::join!(hold(locker.reader("k")), hold(locker.reader("k")));
+    withhold_replies(&link, &server, 1, || ()).await;
+
+    let value = released.value().to_owned();
+    drop(released);
+    // The proxy records the requests that it refuses.
+    let recording = Proxy::in_front_of(server.port);
+    recording.answer("EVAL", "LOADING Redis is loading the dataset in memory");
+    recording.set(Mode::Pass, Mode::Delay(ROUND_TRIP));
+    link.redirect_to(recording.port());
+    link.refuse();
+    link.pass();
+    let is_resent = || recording.refused(kept.value()) > 0;
+    eventually("the other lock's renewal is resent", is_resent).await;
+    assert_eq!(recording.refused(&value), 0);
+}
+
+/// The leases that a connection was tracking are only checked again once it is closed.
+#[tokio::test]
+async fn p4_a_patient_renewal_does_not_keep_a_replaced_connection_open() {
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    let locker = scaled_down().connect(link.url()).await.unwrap();
+    let day = Duration::from_secs(24 * 3600);
+    let rarely_renewed = locker.mutex("rare").ttl(day).renew_every(day / 3);
+    let before = tracked(&server);
+    let guard = rarely_renewed.lock().await.unwrap();
+    eventually("the key is tracked", || tracked(&server) > before).await;
+    let often_renewed = hold(locker.mutex("often")).await;
+    until_renewed([&often_renewed], TTL).await;
+    link.blackhole_connections();
+    let () = server.command(&["DEL", "rare"]);
+    // A patient renewal would time out after 20 s.
+    let limit = Duration::from_secs(15);
+    within(limit, "the loss is noticed", guard.lost().cancelled()).await;
+}
+
+#[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
+async fn p13_a_dead_connection_is_replaced_in_time_for_a_short_lease() {
+    let server = Server::start();
+    join_all([3, 10].map(async |seconds| {
+        let ttl = Duration::from_secs(seconds);
+        let link = Proxy::in_front_of(server.port);
+        let locker = Locker::connect(link.url()).await.unwrap();
+        let guard = hold(locker.mutex(unique_key()).ttl(ttl)).await;
+        until_renewed([&guard], ttl).await;
+        link.blackhole_connections();
+        until_renewed([&guard], ttl).await;
+    }))
+    .await;
+}
