@@ -1,6 +1,7 @@
 mod closing;
 mod in_doubt;
 mod outage;
+mod slow_grants;
 mod undecided;
 
 use std::future::poll_fn;

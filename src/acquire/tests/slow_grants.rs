@@ -1,0 +1,87 @@
+//! Tests grants that reach a waiter over a slow link.
+
+use tokio::runtime::Handle;
+
+use super::*;
+use crate::backend::{Grant, PushListener};
+
+const SLOW_LINK: Duration = Duration::from_millis(800);
+
+/// Delivers grants after a delay, and no other notification.
+#[derive(Debug)]
+struct DelayedGrants(Arc<LockTable>, Duration);
+
+impl PushListener for DelayedGrants {
+    fn changed(&self, _key: &str) {}
+
+    fn pushes_missed(&self, _connection: Option<u64>) {}
+
+    fn granted(&self, grant: Grant) {
+        let (table, delay) = (Arc::clone(&self.0), self.1);
+        tokio::spawn(async move {
+            sleep(delay).await;
+            table.granted(grant);
+        });
+    }
+}
+
+/// Waits for a lock that is released after `held_for`. Returns it with the time that the call took
+/// after the grant arrived.
+async fn hand_over(
+    round_trip: Duration,
+    held_for: Duration,
+    wait: Wait,
+) -> (SingleKeyLock, Duration) {
+    let clock = Clock::paused_or_system();
+    let store = Faulty::new(clock.clone());
+    store.always(Some(InjectedFault::RoundTrip(round_trip / 2)));
+    let table = Arc::new(LockTable::new(clock.clone()));
+    let listener = Arc::new(DelayedGrants(Arc::clone(&table), round_trip / 2));
+    store.memory.add_locker(Arc::downgrade(&listener) as _);
+    let core = LockerCore::start_on(&Handle::current(), store.clone(), table, clock, settings());
+    let key = Arc::new(Key::new("", "k".to_owned()));
+    let options = Options::default().check(None, Kind::Mutex).unwrap();
+
+    let holder = [core.new_claim(&key, &options, None)];
+    let taken = store.memory.acquire(&holder[0], Fences::floor(1), TIMEOUT);
+    taken.await.unwrap();
+    let release = async {
+        sleep(held_for).await;
+        store.memory.release(&holder, TIMEOUT).only().await.unwrap();
+        Instant::now() + round_trip / 2
+    };
+    let (arrived, lock) = tokio::join!(release, acquire(&core, &key, &options, wait));
+    let lock = lock.unwrap().expect("the waiter should get the lock");
+    (lock, arrived.elapsed())
+}
+
+/// Returns times that cover the interval between two heartbeats.
+fn hold_times() -> impl Iterator<Item = Duration> {
+    (3000..5000).step_by(50).map(Duration::from_millis)
+}
+
+#[tokio::test(start_paused = true)]
+async fn p13_a_waiter_on_a_slow_link_keeps_the_lock_that_it_is_granted() {
+    for held_for in hold_times() {
+        let (lock, _) = hand_over(SLOW_LINK, held_for, Wait::Unbounded).await;
+        sleep(Duration::from_secs(5)).await;
+        assert!(!lock.lease().is_lost(), "{held_for:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_grant_on_a_fast_link_needs_no_further_request() {
+    for held_for in hold_times() {
+        let (_, took) = hand_over(Duration::from_millis(300), held_for, Wait::Unbounded).await;
+        assert_eq!(took, Duration::ZERO, "{held_for:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_grant_at_the_last_moment_of_a_wait_is_accepted_as_it_is() {
+    for held_for in hold_times() {
+        let end = Instant::now() + held_for + SLOW_LINK / 2 + Duration::from_millis(10);
+        let (_, took) = hand_over(SLOW_LINK, held_for, Wait::Until(end)).await;
+        assert_eq!(took, Duration::ZERO, "{held_for:?}");
+    }
+}
