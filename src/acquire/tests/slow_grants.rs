@@ -45,14 +45,14 @@ async fn hand_over(
     let holder = [core.new_claim(&key, &options, None)];
     let taken = store.memory.acquire(&holder[0], Fences::floor(1), TIMEOUT);
     taken.await.unwrap();
-    let release = async {
+    let release = tokio::spawn(async move {
         sleep(held_for).await;
         store.memory.release(&holder, TIMEOUT).only().await.unwrap();
         Instant::now() + round_trip / 2
-    };
-    let (arrived, lock) = tokio::join!(release, acquire(&core, &key, &options, wait));
+    });
+    let lock = acquire(&core, &key, &options, wait).await;
     let lock = lock.unwrap().expect("the waiter should get the lock");
-    (lock, arrived.elapsed())
+    (lock, release.await.unwrap().elapsed())
 }
 
 /// Returns times that cover the interval between two heartbeats.
@@ -84,4 +84,13 @@ async fn a_grant_at_the_last_moment_of_a_wait_is_accepted_as_it_is() {
         let (_, took) = hand_over(SLOW_LINK, held_for, Wait::Until(end)).await;
         assert_eq!(took, Duration::ZERO, "{held_for:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn p13_a_waiter_that_stalled_until_the_end_of_its_grant_gets_the_full_ttl() {
+    let mut waiter = pin!(hand_over(Duration::ZERO, TIMEOUT / 2, Wait::Unbounded));
+    assert!(timeout(TIMEOUT / 4, &mut waiter).await.is_err());
+    sleep(Duration::from_millis(2700)).await;
+    let (lock, _) = waiter.await;
+    assert!(lock.lease().remaining() > Duration::from_secs(9));
 }
