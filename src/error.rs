@@ -71,6 +71,8 @@ pub enum Error {
     },
 
     /// The lease was lost. Stop the work, and do not commit its results.
+    ///
+    /// If you downcast errors, [also check for a plain `Lost`](Lost#downcasting).
     Lost(Lost),
 
     /// The pipeline passed to [`commit`](crate::LockGuard::commit) ran, but one of its commands
@@ -263,6 +265,41 @@ impl From<Lost> for Error {
 ///
 /// If the lease expired because it could not be renewed, [`source()`](std::error::Error::source)
 /// returns the error from the last renewal attempt.
+///
+/// # Downcasting
+///
+/// `ensure_held` and `run_until_lost` return a `Lost`, while methods such as `run`, `renew` and
+/// `unlock` return [`Error::Lost`]. That variant does not report the `Lost` as its source, because
+/// the message would then appear twice. With `anyhow`, check for both types:
+///
+/// ```
+/// use redlease::{Error, Lost};
+///
+/// fn is_lock_lost(error: &anyhow::Error) -> bool {
+///     error.chain().any(|cause| {
+///         cause.is::<Lost>() || matches!(cause.downcast_ref(), Some(Error::Lost(_)))
+///     })
+/// }
+/// # use anyhow::Context;
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> anyhow::Result<()> {
+/// # let lock = redlease::Locker::in_memory().mutex("lock:nightly");
+/// # let lock = lock.max_hold(std::time::Duration::from_secs(1));
+/// # let job = std::future::pending::<()>;
+/// # let guard = lock.lock().await?;
+/// # let taken = lock.clone().wait_limit(std::time::Duration::ZERO).lock().await;
+/// # assert!(!is_lock_lost(&taken.unwrap_err().into()));
+/// # for outcome in [
+/// #     guard.run_until_lost(job()).await.context("run_until_lost"),
+/// #     guard.ensure_held().context("ensure_held"),
+/// #     guard.renew().await.context("renew"),
+/// #     guard.unlock().await.context("unlock"),
+/// #     lock.run(async |_| job().await).await.context("run"),
+/// # ] {
+/// #     assert!(outcome.as_ref().is_err_and(is_lock_lost), "{outcome:?}");
+/// # }
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Lost {
     key: Arc<str>,
