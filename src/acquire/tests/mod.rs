@@ -1,6 +1,7 @@
 mod closing;
 mod in_doubt;
 mod outage;
+mod simultaneous_tries;
 mod slow_grants;
 mod undecided;
 
@@ -8,8 +9,11 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
+use tokio::runtime::Handle;
+
 use super::*;
 use crate::backend::Backend;
+use crate::backend::quorum::{Member, Quorum, QuorumPushListener};
 use crate::backend::tests::faulty::{Faulty, InjectedFault};
 use crate::config::tls::Certificates;
 use crate::table::LockTable;
@@ -41,6 +45,18 @@ fn process(store: &Arc<Faulty>, clock: Clock) -> CoreHandle {
     let table = Arc::new(LockTable::new(clock.clone()));
     let backend: Arc<dyn Backend> = store.clone();
     CoreHandle(LockerCore::start(backend, table, clock, settings()).unwrap())
+}
+
+/// Creates a locker on a quorum. Its watchdog runs on the test's runtime, whose clock must be paused.
+async fn quorum_process(servers: &[Arc<Faulty>]) -> CoreHandle {
+    let clock = Clock::paused_or_system();
+    let table = Arc::new(LockTable::new(clock.clone()));
+    let members = servers.iter().map(|it| Arc::clone(it) as Arc<dyn Member>);
+    let listener = QuorumPushListener::new(Arc::clone(&table) as _);
+    let quorum = Arc::new(Quorum::new(members.collect(), &listener));
+    let core = LockerCore::start_on(&Handle::current(), quorum, table, clock, settings());
+    core.connect(TIMEOUT).await.unwrap();
+    CoreHandle(core)
 }
 
 struct Fixture {

@@ -1,7 +1,6 @@
 //! A split vote in which the release of a vote fails, after the round has skipped a failed server.
 
 use super::*;
-use crate::backend::quorum::{Member, Quorum, QuorumPushListener};
 
 const DISTANCE: Duration = Duration::from_millis(20);
 
@@ -26,12 +25,7 @@ impl Scene {
     async fn new(release_fault: InjectedFault) -> Self {
         let clock = Clock::paused_or_system();
         let servers = [(); 3].map(|()| Faulty::new(clock.clone()));
-        let table = Arc::new(LockTable::new(clock.clone()));
-        let members = servers.iter().map(|it| Arc::clone(it) as Arc<dyn Member>);
-        let listener = QuorumPushListener::new(Arc::clone(&table) as _);
-        let quorum = Arc::new(Quorum::new(members.collect(), &listener));
-        let core = CoreHandle(LockerCore::start(quorum, table, clock, settings()).unwrap());
-        core.connect(TIMEOUT).await.unwrap();
+        let core = quorum_process(&servers).await;
 
         let key = Arc::new(Key::new("", "k".to_owned()));
         let rival = claim(&key);
@@ -39,8 +33,7 @@ impl Scene {
         let taken = memory.acquire(&rival, Fences::floor(1), TIMEOUT).await;
         assert!(matches!(taken, Ok(Attempt::Granted { .. })));
 
-        // This measures a reply time that is longer than the later ones, so that a busy machine does
-        // not make them look late.
+        // This measures a reply time that is longer than the later ones, so that none of them is late.
         servers[2].always(Some(InjectedFault::Lag(25 * DISTANCE)));
         let other = claim(&Arc::new(Key::new("", "other".to_owned())));
         let measuring = core.backend.acquire(&other, Fences::floor(1), TIMEOUT);
@@ -84,9 +77,7 @@ impl Scene {
     }
 }
 
-/// The clock is not paused, because the call has to wait for the watchdog's thread to release its
-/// first claim.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn p13_the_call_gets_the_lock_if_the_server_has_recovered() {
     for fault in [InjectedFault::Fail, InjectedFault::Hang] {
         let scene = Scene::new(fault).await;
@@ -115,7 +106,7 @@ async fn the_lock_is_reported_as_taken_if_the_second_attempt_fails() {
 }
 
 /// The rival releases its vote, as it would if it had seen our first claim on a majority.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn p13_the_call_outlasts_a_rival_if_the_release_fails_because_the_server_has_died() {
     let scene = Scene::new(InjectedFault::Fail).await;
     scene.servers[0].always(Some(InjectedFault::Fail));

@@ -9,8 +9,8 @@ use crate::backend::grouping::GroupReply;
 use crate::backend::quorum::member::Restoration;
 
 impl Member for Faulty {
-    fn ensure_not_replica(&self, _timeout: Duration) -> BackendFuture<'_, ()> {
-        Box::pin(async { Ok(()) })
+    fn ensure_not_replica(&self, timeout: Duration) -> BackendFuture<'_, ()> {
+        self.request_uncounted("ensure_not_replica", timeout, async { Ok(()) })
     }
 
     fn due_risk_check(self: Arc<Self>) -> Option<BoxFuture<'static, ()>> {

@@ -45,12 +45,6 @@ impl Fixture {
         Self::with_stores((0..count).map(|_| Faulty::new(clock.clone())).collect())
     }
 
-    /// Creates the quorum of another host, which reaches the same members over links of its own.
-    fn other_host(&self) -> Self {
-        let link = |store: &Arc<Faulty>| Faulty::in_front_of(Arc::clone(&store.memory));
-        Self::with_stores(self.stores.iter().map(link).collect())
-    }
-
     fn with_stores(stores: Vec<Arc<Faulty>>) -> Self {
         let members = stores
             .iter()
