@@ -1,6 +1,7 @@
 mod closing;
 mod in_doubt;
 mod outage;
+mod quorum_outage;
 mod simultaneous_tries;
 mod slow_grants;
 mod undecided;

@@ -15,7 +15,7 @@
 //! 1. A contender sends its heartbeats to the queue server. If that server does not reply promptly,
 //!    the next one takes over. The first server is retried after a while, and the queue moves back
 //!    if it has recovered. A contender that finds that the queue has moved continues with a new
-//!    value.
+//!    value. If every server has failed recently, they are tried in order of name anyway.
 //! 2. When a release reaches the queue server, that server passes its key to the first waiter and
 //!    notifies it. The waiter then asks all servers for their votes. The queue server already has
 //!    the waiter's key, so it votes for the waiter immediately.
@@ -222,7 +222,8 @@ impl Quorum {
         }
     }
 
-    /// Sends a heartbeat to the queue server, falling back to the next server if it fails.
+    /// Sends a heartbeat to the queue server, falling back to the next server if it fails. Returns
+    /// an error once a majority of the servers have failed.
     async fn send_heartbeat(
         &self,
         claim: &Arc<Claim>,
@@ -234,9 +235,13 @@ impl Quorum {
         // before this task sees the reply.
         let new_entry = || self.waiters.add(&claim.value);
         let entry = state.queue_member().is_none().then(new_entry);
+        let mut unasked: Vec<_> = self.servers.iter().collect();
         while faults.len() < self.majority {
-            let member = self.queue_server();
-            let server = &self.servers[member];
+            // A paused queue is the last resort, because its server may have recovered (P11).
+            let now = Instant::now();
+            let unpaused = unasked.iter().position(|server| server.may_queue(now));
+            let server = unasked.remove(unpaused.unwrap_or(0));
+            let member = server.member;
             let timeout = timeout.min(server.heartbeat_timeout());
             state.set_queued(member);
             let sent = Instant::now();
@@ -275,16 +280,12 @@ impl Quorum {
             }
             return Ok(reply);
         }
+        // After this outage, each process settles on whichever server it reaches first. Long pauses
+        // would keep the processes in different queues.
+        for server in &self.servers {
+            server.shorten_queue_pause();
+        }
         Err(self.no_majority(&faults))
-    }
-
-    /// Returns the first server whose queue is not paused, or server 0 if they are all paused.
-    fn queue_server(&self) -> usize {
-        let now = Instant::now();
-        self.servers
-            .iter()
-            .position(|server| server.may_queue(now))
-            .unwrap_or(0)
     }
 
     /// Asks for the missing votes, in up to [`MAX_ROUNDS`] rounds (step 3).
@@ -345,8 +346,12 @@ impl Quorum {
         let Ok(Some(holder)) = self.holder(key, timeout).await else {
             return false;
         };
-        let server = &self.servers[self.queue_server()].backend;
-        let there = server.holders(key, Kind::Mutex, 1, timeout).await;
+        let now = Instant::now();
+        let Some(server) = self.servers.iter().find(|server| server.may_queue(now)) else {
+            // There is no queue server until a heartbeat finds one.
+            return false;
+        };
+        let there = server.backend.holders(key, Kind::Mutex, 1, timeout).await;
         there.is_ok_and(|there| {
             there
                 .holders

@@ -55,10 +55,10 @@ pub(super) struct QuorumServer {
 /// The recent failures of a server's queue.
 #[derive(Default)]
 struct QueueHealth {
-    /// How long the queue was paused after the last failure, or zero if it has not failed.
+    /// The pause that the next failure doubles, or zero if that failure counts as the first.
     pause: Duration,
     failed_at: Option<Instant>,
-    /// The queue is not used until this time.
+    /// Until this time, the queue is only used as a last resort.
     paused_until: Option<Instant>,
 }
 
@@ -136,6 +136,14 @@ impl QuorumServer {
         health.pause = (health.pause * 2).clamp(FIRST_QUEUE_PAUSE, MAX_QUEUE_PAUSE);
         health.failed_at = Some(now);
         health.paused_until = Some(now + health.pause);
+    }
+
+    /// Limits the queue's current pause, and the next one, to [`FIRST_QUEUE_PAUSE`].
+    pub(super) fn shorten_queue_pause(&self) {
+        let mut health = self.queue_health.lock();
+        let latest = Instant::now() + FIRST_QUEUE_PAUSE;
+        health.pause = Duration::ZERO;
+        health.paused_until = health.paused_until.map(|until| until.min(latest));
     }
 
     /// Runs a request, [records](Self::record) its outcome, and measures its reply time.

@@ -5,11 +5,9 @@ use super::*;
 async fn concurrent_heartbeat_failures_pause_the_queue_only_once() {
     let f = Fixture::new(3);
     f.stores[0].always(Some(InjectedFault::Freeze));
-    f.stores[1].always(Some(InjectedFault::Fail));
-    f.stores[2].always(Some(InjectedFault::Fail));
     let (one, other) = (f.claim("a"), f.claim("b"));
     let (one, other) = tokio::join!(f.heartbeat(&one), f.heartbeat(&other));
-    assert!(one.is_err() && other.is_err());
+    assert!(one.is_ok() && other.is_ok());
     assert!(!f.quorum.servers[0].may_queue(Instant::now()));
     tokio::time::advance(Duration::from_secs(1)).await;
     assert!(f.quorum.servers[0].may_queue(Instant::now()));
@@ -184,4 +182,43 @@ async fn p15_an_expired_vote_does_not_count_even_if_its_key_reappears() {
     f.taken_at(1, "other").await;
     let reply = f.heartbeat(&claim).await;
     assert!(matches!(reply, Ok(HeartbeatReply::Waiting(_))), "{reply:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn p13_a_heartbeat_fails_after_asking_a_majority_once_each() {
+    for count in [3, 5] {
+        let f = Fixture::new(count);
+        for store in &f.stores {
+            store.always(Some(InjectedFault::Fail));
+        }
+        let requests = || f.stores.iter().map(|store| store.acquires());
+        // At first no queue is paused, then some are, and then all.
+        for _ in 0..3 {
+            let before: Vec<_> = requests().collect();
+            f.heartbeat(&f.claim("a")).await.unwrap_err();
+            let sent = requests().zip(before).map(|(after, before)| after - before);
+            let sent: Vec<_> = sent.filter(|sent| *sent > 0).collect();
+            assert_eq!(sent, vec![1; f.quorum.majority]);
+        }
+    }
+}
+
+/// Other processes may have reconnected to the first server right away, and are using its queue.
+#[tokio::test(start_paused = true)]
+async fn the_queue_moves_back_soon_if_the_first_member_is_the_last_to_return_from_an_outage() {
+    const SECOND: Duration = Duration::from_secs(1);
+    let f = Fixture::new(3);
+    for store in &f.stores {
+        store.always(Some(InjectedFault::Fail));
+    }
+    for _ in 0..40 {
+        tokio::time::sleep(SECOND).await;
+        f.heartbeat(&f.claim("a")).await.unwrap_err();
+    }
+    f.stores[1..].iter().for_each(|store| store.clear());
+    f.heartbeat(&f.claim("b")).await.unwrap();
+    f.stores[0].clear();
+    tokio::time::sleep(SECOND).await;
+    f.heartbeat(&f.claim("c")).await.unwrap();
+    assert_eq!(f.stores[0].calls("enqueue"), 1);
 }
