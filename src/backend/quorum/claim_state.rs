@@ -82,9 +82,10 @@ struct Inner {
     queued: Option<QueuedClaim>,
     /// Whether a round of voting has ended without any value having a majority.
     had_split_vote: bool,
-    /// Whether this claim, or the one that it replaces, ended in a split vote that a skipped server
-    /// might have let it win.
-    is_undecided: bool,
+    /// Whether the claim ended in a split vote that a skipped server might have let it win.
+    has_ended_undecided: bool,
+    /// Whether the call's previous claim ended in that way.
+    replaces_undecided: bool,
     /// How long the call pauses before it returns, if the claim has yielded in a split vote.
     pause: Option<Duration>,
     /// Whether a release has started.
@@ -301,12 +302,20 @@ impl ClaimState {
         self.state.lock().had_split_vote
     }
 
-    pub(super) fn set_undecided(&self) {
-        self.state.lock().is_undecided = true;
+    pub(super) fn set_ended_undecided(&self) {
+        self.state.lock().has_ended_undecided = true;
     }
 
-    pub(super) fn is_undecided(&self) -> bool {
-        self.state.lock().is_undecided
+    pub(super) fn has_ended_undecided(&self) -> bool {
+        self.state.lock().has_ended_undecided
+    }
+
+    pub(super) fn set_replaces_undecided(&self) {
+        self.state.lock().replaces_undecided = true;
+    }
+
+    pub(super) fn replaces_undecided(&self) -> bool {
+        self.state.lock().replaces_undecided
     }
 
     pub(super) fn set_pause(&self, pause: Duration) {

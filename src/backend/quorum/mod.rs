@@ -59,6 +59,7 @@ mod claim_state;
 mod fence;
 mod holder;
 mod list;
+mod lost_round;
 mod majority;
 mod member;
 mod nomination;
@@ -412,11 +413,11 @@ impl Voting for Quorum {
     }
 
     fn is_undecided(&self, claim: &Claim) -> bool {
-        state_of(claim).is_undecided()
+        state_of(claim).has_ended_undecided()
     }
 
     fn take_over_undecided(&self, claim: &Claim) {
-        state_of(claim).set_undecided();
+        state_of(claim).set_replaces_undecided();
     }
 
     fn had_split_vote(&self, claim: &Claim) -> bool {

@@ -26,6 +26,7 @@
 //! keep coming back after each pause until some call has a majority, or we run out of time. A claim
 //! whose release fails cannot ask again (S4). It is *undecided*, and the call carries on once with a
 //! new claim, which assumes that the other calls with a rank have given up.
+//! [`lost_round`](super::lost_round) lists these cases in order.
 //!
 //! A value without a rank counts as earlier than all others, so it is never waited for. This covers
 //! other libraries and the calls that keep waiting, which do not yield while nominated or once
@@ -52,6 +53,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::quorum::claim_state::{ClaimState, state_of};
+use crate::backend::quorum::lost_round::{LostRound, NextStep, Recovery};
 use crate::backend::quorum::majority::Stragglers;
 use crate::backend::quorum::nomination::FIRST_ROUND_DELAY;
 use crate::backend::quorum::votes::Skipped;
@@ -89,7 +91,7 @@ impl Quorum {
         let give_up_at = start + MAX_YIELD_TIME.min(claim.ttl / ACQUIRE_TTL_DIVISOR);
         let mut rounds = 0;
         let mut skipped = Skipped::default();
-        let mut has_seen_recovery = false;
+        let mut recovery = Recovery::No;
         loop {
             // Later rounds only ask servers that have just replied, and others may have yielded by
             // then.
@@ -126,32 +128,41 @@ impl Quorum {
             }
             let round_took = began.elapsed();
             self.release_votes(claim, timeout).await;
-            let has_recovered = round.is_split && self.wait_for_recovery(state, &mut skipped).await;
-            has_seen_recovery |= has_recovered;
-            // A failed release ends the claim and cancels its requests. Unless the skipped servers
-            // have had time to reply by then, they may have voted.
-            let is_cut_short = !skipped.members.is_empty() && start.elapsed() < timeout;
-            if round.is_split && state.has_ended() && (has_seen_recovery || is_cut_short) {
-                state.set_undecided();
-            }
-            // A vote that arrived after the round ended may have made us look like the holder to
-            // the others, who then gave up. In that case, the lock is still free.
-            let has_late_vote = !state.votes().is_empty();
-            let looked_like_holder = (state.is_undecided() && round.shows_rank)
-                || (has_seen_recovery && state.count_voters() >= self.majority);
-            let must_ask_again =
-                round.is_split && (has_late_vote || has_recovered || looked_like_holder);
-            if !(must_ask_again && has_time) || state.has_ended() {
-                state.end();
-                if round.is_split {
-                    state.set_pause(self.pause_after_yielding(round_took));
+            recovery = if round.is_split && self.wait_for_recovery(state, &mut skipped).await {
+                Recovery::JustSeen
+            } else if recovery.is_seen() {
+                Recovery::SeenEarlier
+            } else if !skipped.members.is_empty() && start.elapsed() < timeout {
+                Recovery::Possible
+            } else {
+                Recovery::No
+            };
+            let lost = LostRound {
+                is_split: round.is_split,
+                shows_rank: round.shows_rank,
+                has_time,
+                has_ended: state.has_ended(),
+                has_late_vote: !state.votes().is_empty(),
+                has_had_majority: state.count_voters() >= self.majority,
+                replaces_undecided: state.replaces_undecided(),
+                recovery,
+            };
+            let pause = || self.pause_after_yielding(round_took);
+            match lost.next_step() {
+                NextStep::AskNow => continue,
+                NextStep::AskAfterPause => {
+                    sleep(pause().max(start.elapsed() / ROUND_INTERVAL_DIVISOR)).await;
+                    continue;
                 }
-                return Ok(round.attempt);
+                NextStep::ReportHolder => {}
+                NextStep::GiveUp => state.set_pause(pause()),
+                NextStep::EndUndecided => {
+                    state.set_pause(pause());
+                    state.set_ended_undecided();
+                }
             }
-            if !has_late_vote {
-                let interval = start.elapsed() / ROUND_INTERVAL_DIVISOR;
-                sleep(self.pause_after_yielding(round_took).max(interval)).await;
-            }
+            state.end();
+            return Ok(round.attempt);
         }
     }
 
