@@ -4,6 +4,10 @@
 //! call returns an error, so the operator only finds out through the events and the metric that are
 //! derived from this record.
 //!
+//! The record also steers a quorum's voting. Once a majority has replied, a round may skip a server
+//! that [has just failed](ServerHealth::has_just_failed), and a call that yields asks again if that
+//! server recovers. Changing what counts as a failure therefore affects `quorum/split_vote.rs`.
+//!
 //! A server *keeps failing* if a request fails at least [`MIN_FAILURE_TIME`] after an earlier one,
 //! and no comparable request has succeeded in between. Only the outcomes of requests count, never
 //! the passing of time, so an idle locker or a paused process reports nothing. A cancelled request
@@ -68,7 +72,7 @@ struct Logged {
 }
 
 /// Tracks the one warning about a server that has never worked, which is for processes that exit
-/// before [`MIN_FAILURE_TIME`].
+/// before [`MIN_FAILURE_TIME`]. Connecting counts as working, even if the server refuses all writes.
 #[derive(Default)]
 enum Startup {
     #[default]

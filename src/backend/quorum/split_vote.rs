@@ -33,13 +33,16 @@
 //! they hold the lock. A lease that is handed over within a process keeps its value and its rank.
 //!
 //! Only a majority grants a lock (T1), so exclusion does not depend on ranks or on the clocks
-//! behind them. `tests/models/src/split_vote_model.rs` checks that exactly one contender wins.
+//! behind them. `tests/models/src/split_vote_model.rs` checks that the three rules above give
+//! exactly one winner. It has no skipped servers or undecided claims, which are covered by the
+//! seeded races in `backend/tests/race.rs`.
 //!
 //! # Limitations
 //!
 //! * A contender yields without checking that the earlier one goes on to win. All can therefore
 //!   fail if the earlier one is cancelled, crashes, cannot reach the same servers, or runs a
 //!   version before 0.3.2.
+//! * If the attempt after an undecided claim fails, the call reports the lock as taken.
 //! * New calls do not pause before their first round. The number of rounds that the earliest call
 //!   needs therefore grows with the number of hosts that poll.
 //! * A holder keeps its rank. If its key is only on a minority of the servers that reply, a call

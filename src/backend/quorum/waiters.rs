@@ -13,15 +13,15 @@ use crate::backend::{Grant, PushListener};
 /// than nominating it. See `lua/include/wake_first.lua`.
 const WAKE_PREFIX: &str = "first:";
 
-/// The waiting claims, keyed by value. A claim is *called* once its nomination has been announced.
+/// The waiting claims, keyed by value. A claim is *notified* once its nomination is announced.
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
-    /// Whether each claim has been called.
+    /// Whether each claim has been notified.
     waiting: Mutex<HashMap<Arc<str>, bool>>,
 }
 
 impl Waiters {
-    /// Adds a claim that has not been called yet.
+    /// Adds a claim that has not been notified yet.
     pub(super) fn add(self: &Arc<Self>, value: &Arc<str>) -> WaiterEntry {
         self.waiting.lock().insert(Arc::clone(value), false);
         WaiterEntry {
@@ -31,7 +31,7 @@ impl Waiters {
     }
 
     /// Records that a server has nominated the claim with this value. Returns whether
-    /// to report the grant, which is `false` if the waiter has already been called.
+    /// to report the grant, which is `false` if the waiter has already been notified.
     pub(super) fn notify(&self, value: &str) -> bool {
         match self.waiting.lock().get_mut(value) {
             Some(is_notified) => !std::mem::replace(is_notified, true),

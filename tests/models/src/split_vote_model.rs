@@ -7,6 +7,8 @@
 //! * Each request to a server is one step, so the votes and releases of the calls interleave in
 //!   every way. A round can end before all requests have run; the remaining ones still run later.
 //! * A minority of the servers may be down or have a stale key. All calls reach the same servers.
+//! * No server fails or recovers during the race, so there is no wait for a skipped server, and no
+//!   claim ends undecided.
 //! * The winner keeps the lock. There is no time, so no call gives up because the others are slow.
 //! * An operator's `force_release` may reach each server once, at any time. A call that it takes a
 //!   key from after the server last confirmed it, in the round that wins or later, does not count
