@@ -2,7 +2,7 @@
 #
 # `increase` cannot see an event that happens before a series is first scraped, for example just after a
 # process starts. The second half of an expression covers that case: the counter is above zero, and it had
-# another value, or none, before the window.
+# another value, or none, before the window. `last_over_time` keeps a failed scrape from resolving the alert.
 groups:
   - name: redlease
     rules:
@@ -10,8 +10,8 @@ groups:
         expr: |
           increase(redlease_lost_total{reason!~"closed|max_hold"}[5m]) > 0
           or (
-            redlease_lost_total{reason!~"closed|max_hold"} > 0
-            unless redlease_lost_total == last_over_time(redlease_lost_total[1d] offset 5m)
+            last_over_time(redlease_lost_total{reason!~"closed|max_hold"}[5m]) > 0
+            unless last_over_time(redlease_lost_total[5m]) == last_over_time(redlease_lost_total[1d] offset 5m)
           )
         labels:
           severity: critical
@@ -25,8 +25,8 @@ groups:
         expr: |
           increase(redlease_lost_total{reason="max_hold"}[1h]) > 0
           or (
-            redlease_lost_total{reason="max_hold"} > 0
-            unless redlease_lost_total == last_over_time(redlease_lost_total[1d] offset 1h)
+            last_over_time(redlease_lost_total{reason="max_hold"}[1h]) > 0
+            unless last_over_time(redlease_lost_total[1h]) == last_over_time(redlease_lost_total[1d] offset 1h)
           )
         labels:
           severity: warning
@@ -39,8 +39,8 @@ groups:
           sum without (problem) (
             increase(redlease_acquire_problems_total{problem=~"error|outage"}[5m]) > 0
             or (
-              redlease_acquire_problems_total{problem=~"error|outage"} > 0
-              unless redlease_acquire_problems_total
+              last_over_time(redlease_acquire_problems_total{problem=~"error|outage"}[5m]) > 0
+              unless last_over_time(redlease_acquire_problems_total[5m])
                 == last_over_time(redlease_acquire_problems_total[1d] offset 5m)
             )
           )
@@ -64,8 +64,8 @@ groups:
         expr: |
           increase(redlease_acquire_problems_total{problem="long_wait"}[2m]) > 0
           or (
-            redlease_acquire_problems_total{problem="long_wait"} > 0
-            unless redlease_acquire_problems_total
+            last_over_time(redlease_acquire_problems_total{problem="long_wait"}[2m]) > 0
+            unless last_over_time(redlease_acquire_problems_total[2m])
               == last_over_time(redlease_acquire_problems_total[1d] offset 2m)
           )
         # If an occasional wait of more than 10 s is normal, set this to the longest acceptable wait plus 2m.
@@ -81,9 +81,10 @@ groups:
             losing a brief try_lock_for also raises this alert, without those events. Use try_lock or a campaign there.
 
       - alert: RedleaseServerFailing
-        expr: increase(redlease_server_failures_total[2m]) > 0
-        # The expression holds for 2m after the last failure, so an outage of under 3m stays silent.
-        for: 5m
+        expr: increase(redlease_server_failures_total[4m]) > 0
+        # With a scrape every minute, of which one fails, the samples in this window still span 2m.
+        # The expression holds for 4m after the last failure, so an outage of under 3m stays silent.
+        for: 7m
         labels:
           severity: warning
         annotations:

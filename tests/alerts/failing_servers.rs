@@ -98,7 +98,7 @@ fn address(server: &Server) -> String {
 /// Waits until exactly `count` alerts with these labels are firing.
 fn wait_for_alerts(prometheus: &Prometheus, labels: &str, count: usize) {
     let query = format!(r#"ALERTS{{alertstate="firing", {labels}}}"#);
-    let deadline = Instant::now() + 4 * MINUTE;
+    let deadline = Instant::now() + 6 * MINUTE;
     loop {
         let firing = prometheus.query(&query);
         if firing.len() == count {

@@ -6,6 +6,7 @@ mod common;
 mod failing_servers;
 mod prometheus;
 mod scenarios;
+mod scrape_intervals;
 mod service;
 
 use std::collections::BTreeSet;
@@ -96,6 +97,8 @@ fn each_rule_has_a_scenario_and_is_listed_in_the_guide() {
     let names: BTreeSet<_> = names.map(|(_, name)| name).collect();
     let tested = all_scenarios().filter_map(|it| it.alert);
     assert_eq!(names, tested.collect());
+    let simulated = scrape_intervals::cases();
+    assert_eq!(names, simulated.iter().map(|it| it.alert).collect());
     let guide = include_str!("../../docs/observing.md").lines();
     let rows = guide.filter(|row| row.starts_with("| `Redlease"));
     assert_eq!(
