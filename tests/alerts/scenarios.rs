@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use redlease::{Error, Lock, LockGuard, Locker, blocking, redis};
+use testkit::DEADLINE;
 use tokio::time::{Instant, sleep, timeout};
 
 const LOCK_LOST: &str = "RedleaseLockLost";
@@ -325,7 +326,7 @@ async fn shut_down(locker: &Locker, lock: &Lock) {
     let _campaign = lock.campaign();
     let close = async {
         sleep(Duration::from_secs(3)).await;
-        locker.close(REQUEST_TIMEOUT).await.unwrap();
+        locker.close(DEADLINE).await.unwrap();
     };
     let (waiter, ()) = join(lock.lock(), close).await;
     assert!(matches!(waiter, Err(Error::Closed { .. })));

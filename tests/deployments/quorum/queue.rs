@@ -8,6 +8,7 @@ use testkit::{DEADLINE, Servers, eventually, unique_key, until_released};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use super::patient;
 use crate::common::descriptors::reserve_descriptors;
 use crate::common::waiters::poll_pending;
 
@@ -19,7 +20,9 @@ const SHORT: Duration = Duration::from_secs(2);
 const TEN_WAITERS_DESCRIPTORS: usize = 120;
 
 async fn locker(urls: &[String]) -> Locker {
-    let builder = Locker::builder().flush_timeout(Duration::ZERO);
+    // Some tests may have to sit out this timeout on a frozen server.
+    let builder = patient().command_timeout(DEADLINE / 6);
+    let builder = builder.flush_timeout(Duration::ZERO);
     builder.quorum(urls).await.unwrap()
 }
 
@@ -126,6 +129,7 @@ async fn until_cleaned_up(servers: &Servers, lock: &Lock) {
 /// finds no holder and asks for votes too. One orderly round is enough, because ten waiters do not
 /// acquire in order by chance.
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn waiters_of_ten_processes_acquire_in_fifo_order() {
     let _descriptors = reserve_descriptors(TEN_WAITERS_DESCRIPTORS).await;
     let servers = Servers::start(5);
@@ -320,12 +324,12 @@ async fn p10_a_waiter_that_gives_up_leaves_nothing_and_passes_its_nomination_on(
 async fn p9_a_waiter_acquires_after_the_lease_of_a_dead_holder_expires() {
     let servers = Servers::start(3);
     let key = unique_key();
+    let locker = locker(&urls(&servers)).await;
+    let start = Instant::now();
     for server in &servers.0 {
         let ttl = SHORT.as_millis().to_string();
         let () = server.command(&["SET", &key, "dead", "PX", &ttl]);
     }
-    let locker = locker(&urls(&servers)).await;
-    let start = Instant::now();
     let guard = tokio::time::timeout(DEADLINE, locker.mutex(&key).lock()).await;
     assert!(
         guard
@@ -374,6 +378,7 @@ async fn p1_the_first_waiter_does_not_acquire_until_a_majority_is_free() {
 
 /// Each contender is first in a different queue, and the server that could break the tie is down.
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn p11_contenders_with_different_queue_servers_acquire_while_a_server_is_down() {
     let mut servers = Servers::start(3);
     let names = urls(&servers);

@@ -8,6 +8,7 @@ use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key, until_released};
 use tokio::sync::SemaphorePermit;
 use tokio::task::JoinSet;
 
+use super::patient;
 use crate::common::descriptors::reserve_descriptors;
 
 const ROUNDS: usize = 10;
@@ -56,7 +57,7 @@ async fn start(count: usize) -> (SemaphorePermit<'static>, Servers) {
 async fn hosts(servers: &Servers) -> Vec<Host> {
     let mut hosts = Vec::new();
     for near in 0..servers.0.len() {
-        hosts.push(Host::new(servers, near, Locker::builder()).await);
+        hosts.push(Host::new(servers, near, patient()).await);
     }
     hosts
 }
@@ -335,7 +336,7 @@ async fn p2_a_vote_that_force_release_deleted_does_not_count() {
         Host::patient(&servers, 0).await,
         Host::patient(&servers, 0).await,
     );
-    let operator = Locker::quorum(servers.urls()).await.unwrap();
+    let operator = patient().quorum(servers.urls()).await.unwrap();
     let key = unique_key();
     trying.links[2].refuse();
     other.links[1].refuse();
