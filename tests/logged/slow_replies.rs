@@ -22,3 +22,22 @@ async fn a_slow_server_is_reported_although_the_lease_is_renewed() {
     logs::until_lines(&["server_silent", &link.server()]).await;
     link.pass();
 }
+
+#[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn p1_a_failover_is_noticed_through_a_sentinel_that_is_too_slow_for_a_round() {
+    logs::capture();
+    let set = Sentinels::with(&SentinelOptions {
+        replicas: 1,
+        sentinels: 1,
+        down_after: DEADLINE,
+        ..SentinelOptions::default()
+    });
+    let link = Proxy::in_front_of(set.sentinels[0].port);
+    let _locker = Locker::sentinel([link.url()], MASTER).await.unwrap();
+    link.set(Mode::Pass, Mode::Delay(Duration::from_secs(6)));
+    let old = set.master();
+    set.failover(old).await;
+    let new = format!("127.0.0.1:{}", set.servers[1 - old].port);
+    logs::until_lines(&["master_changed", &new]).await;
+}

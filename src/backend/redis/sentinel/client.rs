@@ -165,7 +165,8 @@ impl Sentinel {
         reply
     }
 
-    async fn look_up(
+    /// Like [`query_master`](Self::query_master), but does not record the outcome.
+    pub(super) async fn look_up(
         &self,
         master: &str,
         deadline: Instant,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use redis::{Msg, RedisError, Value};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::sentinel::Sentinels;
@@ -30,6 +30,9 @@ const FIRST_LISTEN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_LISTEN_PAUSE: Duration = Duration::from_secs(1);
 /// How often to query a sentinel that seems to have failed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long to wait for a sentinel that may be slow. A query needs a new connection, so it takes
+/// several round trips.
+const PATIENT_QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait before restarting the listener after a panic.
 const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(1);
 
@@ -52,6 +55,8 @@ async fn listen(sentinels: Arc<Sentinels>) {
     let listeners = listeners.map(|sentinel| listen_to(&sentinels, sentinel));
     let checks = sentinels.all.iter();
     let checks = checks.map(|sentinel| check_while_suspect(&sentinels, sentinel));
+    let queries = sentinels.all.iter();
+    let queries = queries.map(|sentinel| query_patiently(&sentinels, sentinel));
     let query_on_hints = async {
         loop {
             sentinels.hint.notified().await;
@@ -61,7 +66,12 @@ async fn listen(sentinels: Arc<Sentinels>) {
                 .await;
         }
     };
-    tokio::join!(join_all(listeners), join_all(checks), query_on_hints);
+    tokio::join!(
+        join_all(listeners),
+        join_all(checks),
+        join_all(queries),
+        query_on_hints
+    );
 }
 
 /// Listens to one sentinel, reconnecting whenever the connection fails. Never returns.
@@ -89,6 +99,29 @@ async fn check_while_suspect(sentinels: &Sentinels, sentinel: &Sentinel) {
             if pause_aware_timeout(deadline, query).await.is_none() {
                 sentinel.record(Err(&LookupError::TimedOut));
             }
+        }
+    }
+}
+
+/// Keeps querying a sentinel with a long timeout while all of them are failing. Never returns.
+///
+/// The link may be too slow for subscriptions and rounds, but not for patient renewals, which would
+/// otherwise keep extending leases on a master that has been replaced (M3).
+async fn query_patiently(sentinels: &Sentinels, sentinel: &Sentinel) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if !sentinels.all.iter().all(|one| one.health.has_just_failed()) {
+            continue;
+        }
+        let began = Instant::now();
+        let deadline = began + PATIENT_QUERY_TIMEOUT;
+        let query = sentinel.look_up(&sentinels.master_name, deadline);
+        if let Ok(Ok(reply)) = timeout_at(deadline, query).await
+            && sentinels
+                .known_epoch()
+                .is_some_and(|known| reply.address.epoch > Some(known))
+        {
+            sentinels.update(began, &reply);
         }
     }
 }

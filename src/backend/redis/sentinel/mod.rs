@@ -173,16 +173,15 @@ impl Sentinels {
         fresh.map(|known| known.master.server.clone())
     }
 
+    fn known_epoch(&self) -> Option<u64> {
+        self.known.lock().as_ref()?.master.epoch
+    }
+
     /// Queries the sentinels for the master and returns the server to use.
     async fn query_master(self: &Arc<Self>, deadline: Instant) -> Result<FoundServer, Fault> {
         let began = Instant::now();
         let _ = self.first_round_started.set(());
-        let known_epoch = self
-            .known
-            .lock()
-            .as_ref()
-            .and_then(|known| known.master.epoch);
-        let (reply, late) = self.run_round(known_epoch, deadline).await?;
+        let (reply, late) = self.run_round(self.known_epoch(), deadline).await?;
         let server = self.update(began, &reply);
         if late.outstanding() > 0 {
             tokio::spawn(Arc::clone(self).read_late_replies(began, reply.address.epoch, late));
