@@ -296,7 +296,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     // Optional: peculiarities of some stores.
 
     /// Like [`renew`](Self::renew), but for a store that may be too slow for ordinary timeouts. The
-    /// caller may discard a reply, so the store must not release anything because of it.
+    /// caller discards a reply that is no longer wanted, so that must not cause a release.
     ///
     /// The default fails without a request, which suits a store whose replies are never late.
     fn renew_patiently<'a>(

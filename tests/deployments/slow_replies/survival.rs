@@ -82,6 +82,18 @@ async fn p4_a_deleted_key_is_noticed_while_replies_are_slow() {
 }
 
 #[tokio::test]
+async fn p9_a_writer_that_lost_its_weight_is_removed_while_replies_are_slow() {
+    let server = [Server::start()];
+    let links = Links::to(&server);
+    let locker = scaled_down().connect(links.proxies[0].url()).await.unwrap();
+    let guard = hold(locker.writer("k")).await;
+    links.slow_down(ROUND_TRIP);
+    assert_eq!(server[0].command::<u32>(&["DEL", "{k}:lock-weights"]), 1);
+    until_lost(&guard).await;
+    until_released(&server, ["k"]).await;
+}
+
+#[tokio::test]
 async fn p9_a_slow_quorum_frees_the_last_key_of_a_lost_lock() {
     let servers = Servers::start(3);
     let links = Links::to(&servers.0);

@@ -117,7 +117,7 @@ impl Server {
             .send_shared_renewal(claims, &[ttl], patient, timeout)
             .await?;
         let status = renewal_status(&reply, ttl, deadline).await?;
-        if patient.is_none() {
+        if counts(patient, 0) {
             self.remove_if_lost(&reply.connection, claim, status);
         }
         Ok(status)
@@ -137,11 +137,11 @@ impl Server {
             .send_shared_renewal(claims, &ttls, patient, timeout)
             .await?;
         let statuses = renewal_statuses(&reply, &ttls, deadline).await?;
-        for (status, claim) in statuses.iter().zip(claims) {
+        for (index, status) in statuses.iter().enumerate() {
             if let Some(status) = status
-                && patient.is_none()
+                && counts(patient, index)
             {
-                self.remove_if_lost(&reply.connection, claim, *status);
+                self.remove_if_lost(&reply.connection, &claims[index], *status);
             }
         }
         Ok(statuses)
@@ -280,6 +280,11 @@ async fn renewal_statuses(
         _ => Some(not_extended(number)),
     };
     Ok(numbers.into_iter().zip(ttls).map(status).collect())
+}
+
+/// Returns `false` if the caller is going to discard the reply for the claim at `index` (M3).
+fn counts(patient: Option<&[PatientClaim]>, index: usize) -> bool {
+    patient.is_none_or(|claims| claims[index].is_wanted())
 }
 
 fn extended(confirmed: Confirmed, ttl: Duration) -> LeaseStatus {

@@ -100,8 +100,7 @@ impl Server {
     /// Removes a lost claim from the holders in the background, if it had a weight.
     ///
     /// The claim may have lost only its weight and still be listed as a holder, and a lost guard
-    /// does not release anything. If the removal fails, the lease expires with its TTL. So it does
-    /// after a patient renewal, which must not call this because its reply may be discarded (M3).
+    /// does not release anything. If the removal fails, the lease expires with its TTL.
     ///
     /// A claim that is still waiting is left alone. It will retry with the same value, and the
     /// removal could run after its next grant, which would break exclusion (P1).
