@@ -12,7 +12,7 @@ use crate::util::clock::Moment;
 #[derive(Clone)]
 pub(crate) struct PatientClaim {
     pub(crate) claim: Arc<Claim>,
-    /// When the ordinary request that timed out was sent.
+    /// When the ordinary request that failed was sent.
     pub(crate) unanswered_since: Moment,
     /// Cancelled when this renewal is over, when another one succeeds, or when the claim leaves the
     /// lock table.
@@ -32,6 +32,41 @@ impl PatientClaim {
     pub(super) async fn all_ended(claims: &[Self]) {
         for claim in claims {
             claim.ended.cancelled().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::types::key::Key;
+    use crate::types::kind::Kind;
+
+    #[test]
+    fn a_shared_request_lasts_until_its_last_claim_has_ended() {
+        let key = Arc::new(Key::new("", "k".to_owned()));
+        let claim = Arc::new(Claim::new(
+            key,
+            "v".into(),
+            Kind::Mutex,
+            Duration::from_secs(1),
+        ));
+        for order in [[0, 1], [1, 0]] {
+            let claims = order.map(|_| PatientClaim {
+                claim: Arc::clone(&claim),
+                unanswered_since: Moment::default(),
+                ended: CancellationToken::new(),
+                is_held: Arc::new(|| true),
+            });
+            for index in order {
+                assert!(PatientClaim::all_ended(&claims).now_or_never().is_none());
+                claims[index].ended.cancel();
+            }
+            assert!(PatientClaim::all_ended(&claims).now_or_never().is_some());
         }
     }
 }

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 
 use crate::backend::{LeaseStatus, PatientClaim};
+use crate::error::Fault;
 use crate::table::{LeaseRef, Requester};
 use crate::util::clock::Moment;
 use crate::watchdog::LockerCore;
@@ -32,14 +33,14 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 
 impl LockerCore {
     /// Starts a patient renewal of the leases that need one, after requests that were sent at `sent`
-    /// have timed out. `close` does not wait for it.
-    pub(super) fn after_timeouts<'a>(
+    /// have failed. `close` does not wait for it.
+    pub(super) fn start_patient_renewals<'a>(
         self: &Arc<Self>,
-        timed_out: impl Iterator<Item = &'a LeaseRef>,
+        failed: impl Iterator<Item = (&'a LeaseRef, &'a Fault)>,
         sent: Moment,
     ) {
-        let begin = |held| self.table.begin_patient_renewal(held, sent);
-        let (leases, claims): (Vec<_>, Vec<_>) = timed_out.filter_map(begin).unzip();
+        let begin = |(held, fault)| self.table.begin_patient_renewal(held, fault, sent);
+        let (leases, claims): (Vec<_>, Vec<_>) = failed.filter_map(begin).unzip();
         if !leases.is_empty() {
             self.spawn(Arc::clone(self).renew_patiently(leases, claims));
         }

@@ -90,7 +90,12 @@ async fn p5_a_patient_renewal_is_unwanted_before_the_watchdog_notices_the_expiry
     let lock = f.hold_for_ttl("k", 10).await;
     sleep(5 * SECOND).await;
     let now = f.core.clock.now();
-    let (_, patient) = f.core.table.begin_patient_renewal(&lock.held, now).unwrap();
+    let timeout = Fault::no_reply(&f.store.server(), "no answer in time");
+    let begun = f
+        .core
+        .table
+        .begin_patient_renewal(&lock.held, &timeout, now);
+    let (_, patient) = begun.unwrap();
     assert!(patient.is_wanted());
     sleep(5 * SECOND).await;
     assert!(!patient.is_wanted());

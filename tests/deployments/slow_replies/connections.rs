@@ -1,21 +1,39 @@
 //! Patient renewals on connections that are broken, closed or dead.
 
 use futures_util::future::join_all;
+use tokio::time::Instant;
 
 use super::*;
 use crate::common::waiters::{tracked, within};
 
 #[tokio::test]
-async fn p13_a_lease_is_renewed_while_no_new_connection_completes() {
+async fn p13_a_lease_is_renewed_while_new_connections_are_refused() {
     let server = [Server::start()];
     let links = Links::to(&server);
     let locker = scaled_down().connect(links.proxies[0].url()).await.unwrap();
     let guard = hold(locker.mutex("k")).await;
-    let silent = Proxy::in_front_of(server[0].port);
-    silent.hold();
-    links.slow_down(2 * ROUND_TRIP);
-    links.proxies[0].redirect_to(silent.port());
-    until_renewed([&guard], TTL).await;
+    let refusing = Proxy::in_front_of(server[0].port);
+    refusing.refuse();
+    links.slow_down(ROUND_TRIP);
+    links.proxies[0].redirect_to(refusing.port());
+    for _ in 0..2 {
+        until_renewed([&guard], TTL).await;
+    }
+}
+
+#[tokio::test]
+async fn the_patient_renewals_of_many_locks_need_no_connections_of_their_own() {
+    let server = [Server::start()];
+    let links = Links::to(&server);
+    let locker = scaled_down().connect(links.proxies[0].url()).await.unwrap();
+    let guards = join_all((0..40).map(|_| hold(locker.mutex(unique_key())))).await;
+    let (before, began) = (links.proxies[0].accepted(), Instant::now());
+    links.slow_down(ROUND_TRIP);
+    until_renewed(&guards, TTL).await;
+    let opened = links.proxies[0].accepted() - before;
+    // Another attempt to connect starts if one has been hanging for at least 250 ms.
+    let limit = 4 * (began.elapsed().as_secs() as usize + 2);
+    assert!(opened <= limit, "{opened} connections were opened");
 }
 
 #[tokio::test]
