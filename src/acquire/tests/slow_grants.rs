@@ -72,7 +72,7 @@ async fn p13_a_waiter_on_a_slow_link_keeps_the_lock_that_it_is_granted() {
 #[tokio::test(start_paused = true)]
 async fn a_grant_on_a_fast_link_needs_no_further_request() {
     for held_for in hold_times() {
-        let (_, took) = hand_over(Duration::from_millis(300), held_for, Wait::Unbounded).await;
+        let (_, took) = hand_over(Duration::from_millis(400), held_for, Wait::Unbounded).await;
         assert_eq!(took, Duration::ZERO, "{held_for:?}");
     }
 }
@@ -80,9 +80,11 @@ async fn a_grant_on_a_fast_link_needs_no_further_request() {
 #[tokio::test(start_paused = true)]
 async fn a_grant_at_the_last_moment_of_a_wait_is_accepted_as_it_is() {
     for held_for in hold_times() {
-        let end = Instant::now() + held_for + SLOW_LINK / 2 + Duration::from_millis(10);
-        let (_, took) = hand_over(SLOW_LINK, held_for, Wait::Until(end)).await;
-        assert_eq!(took, Duration::ZERO, "{held_for:?}");
+        for left in [10, 1900].map(Duration::from_millis) {
+            let end = Instant::now() + held_for + SLOW_LINK / 2 + left;
+            let (_, took) = hand_over(SLOW_LINK, held_for, Wait::Until(end)).await;
+            assert_eq!(took, Duration::ZERO, "{held_for:?}, {left:?}");
+        }
     }
 }
 
