@@ -31,9 +31,9 @@ pub(crate) trait Voting: Sync {
     /// win.
     fn pause_after_refusal(&self, claim: &Claim) -> Option<Duration>;
 
-    /// Returns whether [`try_acquire`](Self::try_acquire) had to end the claim, or the one that it
-    /// replaces, while it could still have won. The other contenders may have given up, so the
-    /// caller should ask once more with a new claim.
+    /// Returns whether [`try_acquire`](Self::try_acquire) had to end the claim while it could still
+    /// have won. The other contenders may have given up, so the caller should ask once more with a
+    /// new claim.
     fn is_undecided(&self, claim: &Claim) -> bool;
 
     /// Records that a new claim replaces an [undecided](Self::is_undecided) one, so it must not
