@@ -1,5 +1,5 @@
 //! A network that can be partitioned silently. No bytes pass between the two sides, and neither
-//! side is notified: existing connections stay open, and new ones hang.
+//! side is notified: existing connections stay open, and new ones hang. It can also delay replies.
 //!
 //! Each server is behind a relay, and announces the relay's port as its own. All connections come
 //! from the same address, so the relay identifies the caller from the first bytes of a connection.
@@ -7,6 +7,7 @@
 mod relay;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 
@@ -38,9 +39,11 @@ pub(crate) use relay::Relay;
 #[derive(Clone, Debug, Default)]
 pub struct Network {
     cut_off: Arc<watch::Sender<Side>>,
+    /// The servers and clients between which replies are delayed, and the delay.
+    slow: Arc<watch::Sender<(Side, Duration)>>,
 }
 
-/// The servers and clients that are cut off from the rest. Empty if there is no partition.
+/// The servers and clients that a partition or a delay applies to. Empty if there is none.
 #[derive(Debug, Default)]
 struct Side {
     /// The ports that the servers announce.
@@ -83,15 +86,31 @@ impl Network {
     /// A replica only identifies itself after the first reply, so it cannot reconnect to a master
     /// that is cut off together with it. An existing link keeps working.
     pub fn partition(&self, servers: &[&Server], clients: &[&str]) {
-        self.cut_off.send_replace(Side {
-            servers: servers.iter().map(|one| self.port_of(one)).collect(),
-            clients: clients.iter().map(|client| password(client)).collect(),
-        });
+        self.cut_off.send_replace(self.side(servers, clients));
     }
 
     /// Ends the partition. Anything sent in the meantime is now delivered, as it would be by TCP.
     pub fn heal(&self) {
         self.cut_off.send_replace(Side::default());
+    }
+
+    /// Delays everything that these servers send to these clients, replacing any earlier delay.
+    /// Their new connections hang until the delay ends, as on an overloaded server. Replication and
+    /// the cluster bus are not affected.
+    pub fn delay_replies(&self, servers: &[&Server], clients: &[&str], delay: Duration) {
+        self.slow.send_replace((self.side(servers, clients), delay));
+    }
+
+    /// Stops delaying replies. Replies that are already in flight still arrive late.
+    pub fn end_delay(&self) {
+        self.slow.send_replace(Default::default());
+    }
+
+    fn side(&self, servers: &[&Server], clients: &[&str]) -> Side {
+        Side {
+            servers: servers.iter().map(|one| self.port_of(one)).collect(),
+            clients: clients.iter().map(|client| password(client)).collect(),
+        }
     }
 
     fn port_of(&self, server: &Server) -> u16 {
@@ -111,15 +130,23 @@ impl Side {
         self.servers.contains(&server) == self.has_caller(first_bytes)
     }
 
+    fn has_both_ends(&self, server: u16, first_bytes: &[u8]) -> bool {
+        self.servers.contains(&server) && self.has_client(first_bytes)
+    }
+
     fn has_caller(&self, first_bytes: &[u8]) -> bool {
         if let Some(port) = bus_sender_port(first_bytes) {
             return self.servers.contains(&port);
         }
-        let first_bytes = String::from_utf8_lossy(first_bytes);
-        let is_client = |password| first_bytes.contains(&format!("\r\n{password}\r\n"));
-        let is_replica =
-            |port| first_bytes.contains(&format!("listening-port\r\n$5\r\n{port}\r\n"));
-        self.clients.iter().any(is_client) || self.servers.iter().any(is_replica)
+        let text = String::from_utf8_lossy(first_bytes);
+        let is_replica = |port| text.contains(&format!("listening-port\r\n$5\r\n{port}\r\n"));
+        self.has_client(first_bytes) || self.servers.iter().any(is_replica)
+    }
+
+    fn has_client(&self, first_bytes: &[u8]) -> bool {
+        let text = String::from_utf8_lossy(first_bytes);
+        let is_client = |password| text.contains(&format!("\r\n{password}\r\n"));
+        self.clients.iter().any(is_client)
     }
 }
 

@@ -2,12 +2,14 @@
 //! them.
 
 use std::io;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 
 use crate::launch::{BUS_PORT_OFFSET, second_port};
 use crate::network::Network;
@@ -15,6 +17,7 @@ use crate::proxy::runtime;
 
 /// A caller identifies itself within this many bytes.
 const MAX_FIRST_BYTES: usize = 512;
+const BUFFER_SIZE: usize = 16 * 1024;
 
 /// Listens on the ports that a server announces, for requests and for the cluster bus. Stops on
 /// drop.
@@ -78,6 +81,7 @@ impl Link {
         let mut first = vec![0; MAX_FIRST_BYTES];
         let length = from_caller.read(&mut first).await?;
         self.record_first_bytes(&first[..length]);
+        self.wait_while_slow().await;
         self.wait_until_reachable().await;
 
         let mut server = TcpStream::connect(("127.0.0.1", target)).await?;
@@ -85,51 +89,83 @@ impl Link {
         server.write_all(&first[..length]).await?;
         let (from_server, to_server) = server.into_split();
         tokio::select! {
-            end = self.forward(from_caller, to_server, |bytes| self.record_first_bytes(bytes)) => end,
-            end = self.forward(from_server, to_caller, |_| ()) => end,
+            end = self.forward_requests(from_caller, to_server) => end,
+            end = self.forward_replies(from_server, to_caller) => end,
         }
     }
 
-    /// Forwards bytes in one direction, passing them to `inspect` first.
-    async fn forward(
+    async fn forward_requests(
         &self,
         mut from: OwnedReadHalf,
         mut to: OwnedWriteHalf,
-        inspect: impl Fn(&[u8]),
     ) -> io::Result<()> {
-        let mut buffer = vec![0; 16 * 1024];
-        loop {
-            let length = from.read(&mut buffer).await.unwrap_or(0);
-            inspect(&buffer[..length]);
-            // Closing a connection is not visible across a partition either.
+        let mut buffer = vec![0; BUFFER_SIZE];
+        while let Ok(length @ 1..) = from.read(&mut buffer).await {
+            self.record_first_bytes(&buffer[..length]);
             self.wait_until_reachable().await;
-            if length == 0 {
-                return Ok(());
-            }
             to.write_all(&buffer[..length]).await?;
         }
+        // Closing a connection is not visible across a partition either.
+        self.wait_until_reachable().await;
+        Ok(())
+    }
+
+    /// Keeps reading while earlier replies are delayed, so that their delays do not add up.
+    async fn forward_replies(
+        &self,
+        mut from: OwnedReadHalf,
+        mut to: OwnedWriteHalf,
+    ) -> io::Result<()> {
+        let (sender, mut in_flight) = unbounded_channel();
+        let read = async move {
+            let mut buffer = vec![0; BUFFER_SIZE];
+            while let Ok(length @ 1..) = from.read(&mut buffer).await {
+                let _ = sender.send((self.delayed_until(), buffer[..length].to_vec()));
+            }
+            Ok(())
+        };
+        let write = async {
+            while let Some((delayed_until, bytes)) = in_flight.recv().await {
+                if let Some(until) = delayed_until {
+                    sleep_until(until).await;
+                }
+                self.wait_until_reachable().await;
+                to.write_all(&bytes).await?;
+            }
+            self.wait_until_reachable().await;
+            Ok(())
+        };
+        tokio::try_join!(read, write).map(drop)
+    }
+
+    /// Returns when a reply that the server sends now should arrive, if this link is slow.
+    fn delayed_until(&self) -> Option<Instant> {
+        let (side, delay) = &*self.network.slow.borrow();
+        let is_slow = side.has_both_ends(self.server, &self.first_bytes());
+        is_slow.then(|| Instant::now() + *delay)
+    }
+
+    fn first_bytes(&self) -> MutexGuard<'_, Vec<u8>> {
+        self.first_bytes
+            .lock()
+            .expect("the mutex should not be poisoned")
     }
 
     fn record_first_bytes(&self, bytes: &[u8]) {
-        let mut first_bytes = self
-            .first_bytes
-            .lock()
-            .expect("the mutex should not be poisoned");
+        let mut first_bytes = self.first_bytes();
         let room = MAX_FIRST_BYTES - first_bytes.len();
         first_bytes.extend(bytes.iter().take(room));
     }
 
+    async fn wait_while_slow(&self) {
+        let mut slow = self.network.slow.subscribe();
+        let fast = slow.wait_for(|(side, _)| !side.has_both_ends(self.server, &self.first_bytes()));
+        fast.await.expect("the network should outlive its links");
+    }
+
     async fn wait_until_reachable(&self) {
         let mut cut_off = self.network.cut_off.subscribe();
-        let open = cut_off.wait_for(|side| {
-            side.allows_traffic(
-                self.server,
-                &self
-                    .first_bytes
-                    .lock()
-                    .expect("the mutex should not be poisoned"),
-            )
-        });
+        let open = cut_off.wait_for(|side| side.allows_traffic(self.server, &self.first_bytes()));
         open.await.expect("the network should outlive its links");
     }
 }
