@@ -88,6 +88,8 @@ faults! {
         "repeatedly cuts workers off from some servers of a quorum"
     "delay" Delay Links Safe
         "adds up to 700 ms of network latency"
+    "slow-replies" SlowReplies Links Safe
+        "delays replies beyond command_timeout, also during other faults"
     "drip" Drip Links Safe
         "forwards network traffic a few bytes at a time"
     "reset" Reset Links Safe
@@ -163,6 +165,7 @@ impl Fault {
                     | Self::RestartEmpty
                     | Self::ClientKill
                     | Self::ScriptFlush
+                    | Self::SlowReplies
             ),
             Kind::Deployment if engine == Engine::Server => {
                 matches!(self, Self::Partition | Self::KillMaster)
@@ -193,8 +196,13 @@ impl Fault {
         matches!(self, Self::Reset | Self::Refuse | Self::ClientKill)
     }
 
+    /// Returns `true` if the fault is left out of "mix" and "unsafe".
+    pub fn is_apart(self) -> bool {
+        self.needs_counters() || self.needs_clocks() || self == Self::SlowReplies
+    }
+
     /// Returns `true` if fencing only tolerates this fault as long as the counters are not lost.
-    pub fn needs_counters(self) -> bool {
+    fn needs_counters(self) -> bool {
         matches!(self, Self::Lag)
     }
 

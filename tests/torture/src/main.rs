@@ -32,6 +32,7 @@ mod resource;
 mod rolling;
 mod run;
 mod server;
+mod slow_replies;
 mod target;
 mod task;
 mod versions;
@@ -68,7 +69,7 @@ struct Arguments {
     servers: usize,
     /// Kind of Redis deployment to test [default: server, or quorum if --servers is 3 or 5]
     ///
-    /// With Sentinel or Cluster, the test can also inject failovers (see --list), but not network
+    /// With Sentinel or Cluster, the test can also inject failovers (see --list), but few network
     /// faults between workers and servers. It only requires mutual exclusion across a failover if
     /// the new master has every write that the old one acknowledged.
     #[arg(long)]
@@ -92,6 +93,9 @@ struct Arguments {
     ///
     /// Neither "mix" nor "unsafe" includes "clock-rate" or "clock-step", which need Debian's
     /// faketime package.
+    ///
+    /// "slow-replies" is not part of "mix" either, because it shortens the workers'
+    /// `command_timeout`. Any faults that are listed with it happen while replies are slow.
     #[arg(long, default_value = "none", value_name = "NAMES")]
     fault: String,
     #[command(flatten)]
@@ -216,6 +220,7 @@ mod tests {
                 replicas: 2,
                 restart_grace: true,
             },
+            short_timeout: true,
             ports: vec![1, 2, 3],
             resource: "/a b/c".into(),
             lane: 4,

@@ -78,6 +78,10 @@ impl Plan {
         self.faults.iter().any(|fault| fault.needs_clocks())
     }
 
+    pub fn has_slow_replies(&self) -> bool {
+        self.faults.contains(&Fault::SlowReplies)
+    }
+
     /// Returns `true` if the plan uses a single server that needs replicas.
     pub fn needs_replicas(&self) -> bool {
         let fails_over = self.faults.iter().any(|fault| fault.is_failover());
@@ -102,6 +106,8 @@ impl Plan {
     /// Returns `true` if an overlap is certain, so that finding none means the checker is broken.
     pub fn must_overlap(&self) -> bool {
         let is_certain = match self.engine {
+            // The slow workers may hold every lock since before the replicas fell behind.
+            _ if self.has_slow_replies() => false,
             // By the time the servers detect a failed master by themselves, most TTLs have expired.
             Engine::Cluster => self.faults == [Fault::Takeover],
             Engine::Sentinel => self.faults == [Fault::Partition],
@@ -115,8 +121,7 @@ impl Plan {
 fn named(title: &str, engine: Engine) -> Result<Vec<Fault>, String> {
     let of_class = |class| {
         let all = Fault::ALL.iter().copied();
-        let is_apart = |f: &Fault| f.needs_counters() || f.needs_clocks();
-        let fits = |f: &Fault| f.class() == class && f.suits(engine) && !is_apart(f);
+        let fits = |f: &Fault| f.class() == class && f.suits(engine) && !f.is_apart();
         all.filter(fits).collect()
     };
     let one = |name: &str| {
@@ -160,12 +165,19 @@ mod tests {
         for engine in ENGINES {
             let (safe, others) = (faults("mix", engine), faults("unsafe", engine));
             for &fault in Fault::ALL {
-                let is_apart = fault.needs_counters() || fault.needs_clocks();
-                let is_in = fault.suits(engine) && !is_apart;
+                let is_in = fault.suits(engine) && !fault.is_apart();
                 let is_safe = fault.class() == Class::Safe;
                 assert_eq!(safe.contains(&fault), is_in && is_safe, "{fault:?}");
                 assert_eq!(others.contains(&fault), is_in && !is_safe, "{fault:?}");
             }
+        }
+    }
+
+    #[test]
+    fn slow_replies_suit_every_engine_but_are_not_in_the_mix() {
+        for engine in ENGINES {
+            assert_eq!(faults("slow-replies", engine), [Fault::SlowReplies]);
+            assert!(!faults("mix", engine).contains(&Fault::SlowReplies));
         }
     }
 

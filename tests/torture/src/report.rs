@@ -102,6 +102,7 @@ impl Outcome {
         let Findings {
             holds,
             holds_after,
+            slow_holds,
             unsafe_faults_during_holds,
             ..
         } = self.findings;
@@ -110,6 +111,8 @@ impl Outcome {
             Some(format!("only {holds} locks were acquired"))
         } else if self.findings.leaders.terms == 0 {
             Some("no worker was ever elected leader".to_owned())
+        } else if plan.has_slow_replies() && slow_holds == 0 {
+            Some("no lock outlasted its TTL while replies were slow".to_owned())
         } else if is_covered && unsafe_faults_during_holds == 0 {
             Some("none of the data-loss faults was injected while a lock was held".to_owned())
         } else if is_covered && holds_after < MIN_HOLDS_AFTER {
@@ -197,6 +200,12 @@ impl Outcome {
             "locks held for longer than their TTL, which requires renewal: {}",
             findings.long_holds
         );
+        if plan.has_slow_replies() {
+            println!(
+                "locks held for longer than their TTL while replies were slow: {}",
+                findings.slow_holds
+            );
+        }
         println!(
             "locks whose minimum hold time (hold_at_least() or unlock_after()) was checked: {}",
             findings.min_holds
@@ -552,6 +561,14 @@ mod tests {
         assert_eq!(problems(1, MIN_HOLDS_AFTER), "");
         assert!(problems(0, MIN_HOLDS_AFTER).ends_with(INCONCLUSIVE));
         assert!(problems(1, MIN_HOLDS_AFTER - 1).ends_with(INCONCLUSIVE));
+    }
+
+    #[test]
+    fn a_run_with_slow_replies_needs_a_lock_that_survived_them() {
+        let mut outcome = good();
+        assert!(outcome.problems(&plan("slow-replies"))[0].ends_with(INCONCLUSIVE));
+        outcome.findings.slow_holds = 1;
+        assert!(outcome.problems(&plan("slow-replies")).is_empty());
     }
 
     #[test]

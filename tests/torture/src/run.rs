@@ -124,7 +124,7 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
 /// The network's relays add latency, so they are only used in runs that may need them.
 fn launch(plan: &Plan, network: &Network) -> Launch {
     let launch = Launch::with(&PERSISTENT);
-    match plan.loses_keys() {
+    match plan.loses_keys() || plan.has_slow_replies() {
         true => launch.network(network),
         false => launch,
     }

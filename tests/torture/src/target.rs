@@ -14,6 +14,7 @@ use crate::history::{Disturbance, History, Record, now};
 use crate::links::Links;
 use crate::protection::{PAST_GRACE, Protection};
 use crate::server::Server;
+use crate::slow_replies::outlast_leases;
 use crate::workers::Workers;
 
 /// How long it takes for workers to hold some locks after they are told to keep them.
@@ -75,7 +76,15 @@ impl Target {
         while !faults.is_empty() && now() < until {
             let fault = faults[random.usize(..faults.len())];
             // Fork the generator, so that one fault's random choices do not affect the next fault.
-            self.run_fault(fault, random.fork(), until).await?;
+            let forked = random.fork();
+            if fault == Fault::SlowReplies {
+                self.with_slow_replies(forked, outlast_leases()).await?;
+            } else if faults.contains(&Fault::SlowReplies) {
+                let other = self.run_fault(fault, forked, until);
+                self.with_slow_replies(random.fork(), other).await?;
+            } else {
+                self.run_fault(fault, forked, until).await?;
+            }
             let rest = if fault.is_failover() {
                 PAUSE_AFTER_FAILOVER
             } else {
@@ -117,12 +126,18 @@ impl Target {
             // The fault counts as active until the server is allowed to grant locks again.
             tokio::time::sleep(PAST_GRACE).await;
         }
+        self.record(fault, &scope, from);
+        Ok(())
+    }
+
+    /// Records a fault that began at `from` and has just ended.
+    pub fn record(&self, fault: Fault, scope: &Scope, from: u64) {
         let until = now();
         if let Ok(mut outages) = self.outages.lock() {
             outages.push(Outage {
                 from,
                 until,
-                spares_a_majority: self.spares_a_majority(fault, &scope),
+                spares_a_majority: self.spares_a_majority(fault, scope),
             });
         }
         self.history.with(|record| {
@@ -139,7 +154,6 @@ impl Target {
                 });
             }
         });
-        Ok(())
     }
 
     /// If the fault targets the deployment, locks it to exclude other faults.
@@ -170,7 +184,7 @@ impl Target {
             .await
     }
 
-    fn scope(&self, fault: Fault, random: &mut fastrand::Rng) -> Scope {
+    pub fn scope(&self, fault: Fault, random: &mut fastrand::Rng) -> Scope {
         // Lengths range from a fraction of a TTL to several TTLs.
         let length = Duration::from_millis(match random.u32(..3) {
             0 => random.u64(50..300),
@@ -193,6 +207,7 @@ impl Target {
         let nodes = self.random_nodes(hit, random);
         // Half of the time, a worker loses all servers. Otherwise, it only loses some.
         let lost = match self.nodes.len() {
+            count if fault == Fault::SlowReplies => count,
             count if count > 1 && (fault == Fault::CutLinks || random.bool()) => {
                 random.usize(1..count)
             }
@@ -240,6 +255,7 @@ impl Target {
     fn spares_a_majority(&self, fault: Fault, scope: &Scope) -> bool {
         let lost = |lane| scope.links.iter().filter(move |(l, _)| *l == lane).count();
         match fault.kind() {
+            _ if fault == Fault::SlowReplies => false,
             Kind::Servers => scope.nodes.len() <= self.minority(),
             Kind::Links => scope
                 .lanes

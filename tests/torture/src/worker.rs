@@ -19,7 +19,7 @@ use crate::engine::Engine;
 use crate::history::{MS, now};
 use crate::primitive::Primitive;
 use crate::protection::Protection;
-use crate::{pause_monitor, task};
+use crate::{pause_monitor, slow_replies, task};
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(2);
 /// How often to report that `is_lost` returned `false`. The last such result before a change is
@@ -36,6 +36,9 @@ pub struct Arguments {
     pub primitives: Vec<Primitive>,
     #[command(flatten)]
     pub protection: Protection,
+    /// Use the short `command_timeout` of runs with slow replies
+    #[arg(long)]
+    pub short_timeout: bool,
     /// Ports of the proxies in front of the servers, of the sentinels, or of the cluster nodes
     #[arg(long, value_delimiter = ',')]
     pub ports: Vec<u16>,
@@ -66,7 +69,16 @@ impl Arguments {
             format!("--seed={}", self.seed),
         ];
         words.extend(self.protection.to_args());
+        words.extend(self.short_timeout.then(|| "--short-timeout".to_owned()));
         words
+    }
+
+    fn builder(&self) -> Builder {
+        let mut builder = Locker::builder().owner(owner_label(self.lane, self.life));
+        if self.short_timeout {
+            builder = builder.command_timeout(slow_replies::COMMAND_TIMEOUT);
+        }
+        self.protection.apply(builder)
     }
 }
 
@@ -82,8 +94,7 @@ pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
         .build()?;
     let stop = CancellationToken::new();
     let client = client_name(arguments.lane);
-    let owner = owner_label(arguments.lane, arguments.life);
-    let builder = || arguments.protection.apply(Locker::builder().owner(&owner));
+    let builder = || arguments.builder();
     let locker = runtime.block_on(connect(
         arguments.engine,
         &arguments.ports,

@@ -40,6 +40,8 @@ pub struct Findings {
     pub handovers: usize,
     /// The number of holds that lasted longer than a TTL, which requires renewal.
     pub long_holds: usize,
+    /// The number of holds that lasted through slow replies for longer than a TTL.
+    pub slow_holds: usize,
     /// The number of faults that lose keys and began while a lock was held. `holds_after` is the
     /// number of holds after the last fault that loses keys.
     pub unsafe_faults_during_holds: usize,
@@ -205,10 +207,22 @@ impl<'a> Checker<'a> {
             previous = Some(claim);
             self.findings.downgrades += usize::from(guard.downgraded.is_some());
             self.findings.long_holds += usize::from(guard.held > guard.got + TTLS[claim.key] * MS);
+            self.findings.slow_holds += usize::from(self.was_renewed_slowly(claim));
             if let Some((_, how)) = &guard.ended {
                 *self.findings.ends.entry(how.clone()).or_default() += 1;
             }
         }
+    }
+
+    fn was_renewed_slowly(&self, claim: &Claim) -> bool {
+        let Some((got, held)) = claim.certain() else {
+            return false;
+        };
+        self.record.disturbances.iter().any(|fault| {
+            fault.name == Fault::SlowReplies.name()
+                && fault.lane == Some(claim.lane)
+                && held.min(fault.until) > got.max(fault.from) + TTLS[claim.key] * MS
+        })
     }
 
     /// Returns when the claim's process exited.
