@@ -57,19 +57,17 @@ impl Subscriber for FaultySubscriber {
             let mut stalled = STALLED.lock();
             RESUME.wait_while_for(&mut stalled, |stalled| *stalled, DEADLINE);
         }
-        assert!(
-            !lock.0.starts_with("panic"),
-            "the subscriber panics on purpose"
-        );
+        if lock.0.starts_with("panic") {
+            panic_on_purpose();
+        }
     }
 
     fn new_span(&self, attributes: &Attributes<'_>) -> Id {
         let mut lock = LockField::default();
         attributes.record(&mut lock);
-        assert!(
-            !lock.0.starts_with("no span"),
-            "the subscriber panics on purpose"
-        );
+        if lock.0.starts_with("no span") {
+            panic_on_purpose();
+        }
         let mut spans = SPANS.lock();
         spans.push(lock.0);
         Id::from_u64(spans.len() as u64)
@@ -113,7 +111,7 @@ fn on_span_step(step: &'static str, id: &Id) {
     }
     if key.starts_with(step) {
         PANICS.lock().push(step);
-        panic!("the subscriber panics on purpose");
+        panic_on_purpose();
     }
 }
 
@@ -293,8 +291,7 @@ async fn p12_a_panicking_job_unwinds_and_releases_even_if_its_span_panics_too() 
     let server = Server::start();
     let lock = connect(&server).await.mutex(key("exit")).ttl(TTL);
     let run = lock.clone();
-    let task =
-        tokio::spawn(async move { run.run(async |_| panic!("the job panics on purpose")).await });
+    let task = tokio::spawn(async move { run.run(async |_| panic_on_purpose()).await });
     let outcome: Result<Result<(), _>, _> =
         within(DEADLINE, "the panicking task finishes", task).await;
     assert!(outcome.unwrap_err().is_panic());
@@ -334,7 +331,7 @@ impl PanickingWaker {
 
 impl Wake for PanickingWaker {
     fn wake(self: Arc<Self>) {
-        panic!("this waker panics on purpose");
+        panic_on_purpose();
     }
 }
 

@@ -262,22 +262,22 @@ struct PanickingRecorder;
 
 impl Recorder for PanickingRecorder {
     fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {
-        panic!("this recorder panics on purpose");
+        panic_on_purpose();
     }
     fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {
-        panic!("this recorder panics on purpose");
+        panic_on_purpose();
     }
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {
-        panic!("this recorder panics on purpose");
+        panic_on_purpose();
     }
     fn register_counter(&self, _: &Key, _: &Metadata<'_>) -> Counter {
-        panic!("this recorder panics on purpose");
+        panic_on_purpose();
     }
     fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
-        panic!("this recorder panics on purpose");
+        panic_on_purpose();
     }
     fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
-        panic!("this recorder panics on purpose");
+        panic_on_purpose();
     }
 }
 

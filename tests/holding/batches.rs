@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use redlease::{Error, Lock, LockGuard, Locker};
-use testkit::{DEADLINE, Mode, Proxy, Server, Servers, eventually, report_skip, unique_key};
+use testkit::{
+    DEADLINE, Mode, Proxy, Server, Servers, eventually, panic_on_purpose, report_skip, unique_key,
+};
 
 use crate::common::rules::{set_acl_rule, url_of_ann};
 use crate::common::waiters::*;
@@ -563,7 +565,9 @@ struct MisbehavingWaker {
 impl Wake for MisbehavingWaker {
     fn wake(self: Arc<Self>) {
         self.wakes.fetch_add(1, Ordering::Relaxed);
-        let locker = self.locker.as_ref().expect("this waker panics on purpose");
+        let Some(locker) = &self.locker else {
+            panic_on_purpose()
+        };
         let lock = locker.mutex(unique_key());
         poll_pending(&mut Box::pin(lock.lock()));
     }
@@ -573,7 +577,7 @@ impl Wake for MisbehavingWaker {
 async fn a_panicking_or_reentrant_waker_does_not_affect_the_rest_of_its_batch() {
     let server = Server::start();
     // tokio does not catch a panic from such a waker if it is woken by a timeout.
-    let builder = Locker::builder().command_timeout(DEADLINE);
+    let builder = Locker::builder().command_timeout(TTL).outage_limit(TTL);
     let locker = builder.connect(server.url()).await.unwrap();
     load_scripts(&locker).await;
     let locks = locks(&locker, MANY);

@@ -74,7 +74,7 @@ impl TokenService {
             Behaviour::Issue(token) => Ok(Credentials::new(token).user("ann")),
             Behaviour::Fail => Err(NoToken),
             Behaviour::Hang => std::future::pending().await,
-            Behaviour::Panic => panic!("the credentials provider panics on purpose"),
+            Behaviour::Panic => panic_on_purpose(),
             Behaviour::Block(time) => {
                 std::thread::sleep(time);
                 Err(NoToken)

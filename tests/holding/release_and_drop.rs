@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use redlease::{Error, LockGuard, Locker, LostReason, Released, blocking};
 use testkit::{
-    DEADLINE, Proxy, Server, eventually, unique_key, until_released, until_released_blocking,
+    DEADLINE, Proxy, Server, eventually, panic_on_purpose, unique_key, until_released,
+    until_released_blocking,
 };
 use tokio::time::timeout;
 
@@ -199,7 +200,7 @@ fn p12_a_guard_dropped_while_unwinding_frees_the_key() {
     let key = guard.key().to_owned();
     let panicked = std::thread::spawn(move || {
         let _guard = guard;
-        panic!("panicking on purpose while holding the guard");
+        panic_on_purpose();
     });
     assert!(panicked.join().is_err());
     until_released_blocking([&server], [&key]);
@@ -208,7 +209,7 @@ fn p12_a_guard_dropped_while_unwinding_frees_the_key() {
     let key = guard.key().to_owned();
     let panicked = runtime.spawn(async move {
         let _guard = guard;
-        panic!("panicking on purpose while holding the guard");
+        panic_on_purpose();
     });
     assert!(runtime.block_on(panicked).is_err());
     until_released_blocking([&server], [&key]);

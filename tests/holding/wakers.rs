@@ -8,7 +8,7 @@ use std::task::{Context, Wake, Waker};
 use parking_lot::Mutex;
 use redlease::CancellationToken;
 use redlease::blocking::{LockGuard, Locker};
-use testkit::eventually_blocking;
+use testkit::{eventually_blocking, panic_on_purpose};
 
 const TOKENS: [fn(&LockGuard) -> CancellationToken; 2] = [LockGuard::lost, LockGuard::ended];
 
@@ -54,7 +54,7 @@ fn p12_a_dropped_guard_is_released_even_if_a_waker_panics() {
     let lock = Locker::in_memory().mutex("k");
     let guard = lock.lock().unwrap();
     let ended = guard.ended();
-    let waker = Waker::from(Arc::new(FnWaker(|| panic!("this waker panics on purpose"))));
+    let waker = Waker::from(Arc::new(FnWaker(|| panic_on_purpose())));
     let mut fired = pin!(ended.cancelled());
     let before = fired.as_mut().poll(&mut Context::from_waker(&waker));
     assert!(before.is_pending());

@@ -4,7 +4,7 @@
 use std::error::Error as _;
 
 use redlease::{Error, Locker, blocking};
-use testkit::{MASTER, Proxy, Sentinels, Server, unique_key};
+use testkit::{MASTER, Proxy, Sentinels, Server, panic_on_purpose, unique_key};
 
 /// A port that nothing listens on.
 const NOWHERE: u16 = 1;
@@ -83,8 +83,7 @@ fn the_blocking_api_has_an_address_map() {
 #[tokio::test]
 async fn a_panic_of_the_address_map_is_an_error() {
     let server = announcing(NOWHERE);
-    let builder =
-        Locker::builder().address_map(|_, _| panic!("this address map panics on purpose"));
+    let builder = Locker::builder().address_map(|_, _| panic_on_purpose());
     let error = builder
         .cluster([server.url()])
         .await
