@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 use testkit::eventually;
 use tracing_subscriber::fmt::format::FmtSpan;
 
-static CAPTURED: LazyLock<Mutex<Vec<u8>>> = LazyLock::new(|| {
+/// The lines so far. Each ends with a space, so that a search can match the whole of the last field.
+static CAPTURED: LazyLock<Mutex<Vec<&'static str>>> = LazyLock::new(|| {
     tracing_subscriber::fmt()
         .with_max_level(tracing::Level::DEBUG)
         .with_ansi(false)
@@ -22,7 +23,11 @@ struct Log;
 
 impl io::Write for Log {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        CAPTURED.lock().extend_from_slice(bytes);
+        // The subscriber writes one whole event at a time.
+        for line in String::from_utf8_lossy(bytes).lines() {
+            let line = format!("{line} ").leak();
+            CAPTURED.lock().push(line);
+        }
         Ok(bytes.len())
     }
 
@@ -43,10 +48,12 @@ pub fn server_lines(server: &str, words: &str) -> Vec<String> {
 
 /// Returns the log lines that contain all of `words`.
 pub fn lines(words: &[&str]) -> Vec<String> {
-    let log = String::from_utf8_lossy(&CAPTURED.lock()).into_owned();
-    let lines = log.lines().map(|line| format!("{line} "));
+    // Search a copy, because every test's lockers need the mutex to log.
+    let lines = CAPTURED.lock().clone();
     lines
+        .into_iter()
         .filter(|line| words.iter().all(|words| line.contains(words)))
+        .map(str::to_owned)
         .collect()
 }
 
