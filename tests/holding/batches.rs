@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use redlease::{Error, Lock, LockGuard, Locker};
 use testkit::{
-    DEADLINE, Mode, Proxy, Server, Servers, eventually, panic_on_purpose, report_skip, unique_key,
+    DEADLINE, Mode, Proxy, Server, Servers, eventually, panic_on_purpose, report_skip, rounds,
+    unique_key,
 };
 
 use crate::common::rules::{set_acl_rule, url_of_ann};
@@ -346,21 +347,29 @@ async fn p10_acquires_cancelled_while_their_batch_is_in_flight_leave_no_key() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p10_no_release_overtakes_the_acquire_of_a_slow_server_of_a_quorum() {
     let servers = Servers::start(3);
-    let locker = Locker::quorum(servers.urls()).await.unwrap();
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let locker = builder.quorum(servers.urls()).await.unwrap();
+    load_scripts(&locker).await;
+    for server in &servers.0 {
+        server.command::<()>(&["CONFIG", "RESETSTAT"]);
+    }
     let tasks = locks(&locker, MANY).into_iter().map(|lock| {
         tokio::spawn(async move {
-            for _ in 0..50 {
+            let mut requests = 0;
+            for _ in rounds(50) {
                 lock.lock().await.unwrap().unlock().await.unwrap();
+                requests += 2;
             }
+            requests
         })
     });
+    let mut requests = 0;
     for task in tasks.collect::<Vec<_>>() {
-        done(task).await;
+        requests += done(task).await;
     }
     locker.close(DEADLINE).await.unwrap();
     for server in &servers.0 {
         assert_eq!(lock_keys(server), 0);
-        let requests = 2 * 50 * MANY as u64;
         assert!(scripts(server) < requests * 3 / 4, "{}", scripts(server));
     }
 }

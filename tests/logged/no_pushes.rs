@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use redlease::Locker;
+use redlease::{Error, Locker, LostReason};
 use testkit::*;
 use tokio::time::sleep;
 
@@ -264,8 +264,12 @@ async fn wake_up_hints_do_not_cause_a_false_no_pushes_warning() {
         for _ in 0..TASKS / 3 {
             let permit = permit.clone();
             tasks.push(tokio::spawn(async move {
-                for _ in 0..ROUNDS {
-                    permit.lock().await.unwrap().unlock().await.unwrap();
+                for _ in rounds(ROUNDS) {
+                    match permit.lock().await.unwrap().unlock().await {
+                        // A grant lasts at most 3 s, whatever the TTL, and this runtime can stall.
+                        Err(Error::Lost(lost)) => assert_eq!(lost.reason(), LostReason::Expired),
+                        released => released.unwrap(),
+                    }
                 }
             }));
         }

@@ -56,4 +56,4 @@ pub use servers::Servers;
 pub use slots::{key_in, slot_of};
 pub use tls::{Identity, Tls};
 pub use twemproxy::Twemproxy;
-pub use wait::{DEADLINE, eventually, eventually_blocking, unique_key};
+pub use wait::{DEADLINE, eventually, eventually_blocking, rounds, unique_key};

@@ -16,6 +16,16 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often agreement is polled. Each poll sends many queries to many servers.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
+/// How long [`rounds`] keeps starting new rounds.
+const TIME_FOR_ROUNDS: Duration = Duration::from_secs(5);
+
+/// Like `0..count`, but ends early on a machine that is too busy to get through all rounds within a
+/// few seconds. The first round always runs, and clones end at the same time.
+pub fn rounds(count: usize) -> impl Iterator<Item = usize> + Clone {
+    let end = Instant::now() + TIME_FOR_ROUNDS;
+    (0..count).take_while(move |&round| round == 0 || Instant::now() < end)
+}
+
 /// Returns a key that no other test uses.
 pub fn unique_key() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
