@@ -83,7 +83,12 @@ async fn an_uncontended_cycle_is_two_requests() {
     // Use a different key, because the next acquire of the same key could pipeline the release,
     // which would send it a second time.
     let dropped = locker.mutex(unique_key());
-    drop(dropped.lock().await.unwrap());
+    let guard = dropped.lock().await.unwrap();
+    eventually("the server has loaded the check script", || {
+        server.calls("pttl") > 0
+    })
+    .await;
+    drop(guard);
     until_released([&server], [dropped.key()]).await;
     let before = calls(&mut connection);
     for _ in 0..CYCLES {

@@ -83,6 +83,15 @@ impl Client {
         self.numbers("enqueue", &arguments)
     }
 
+    /// Queues readers whose last heartbeat is in the future, so that they keep their places.
+    fn queue_readers(&mut self, count: usize) {
+        let fill = "local beat = string.format('%.0f', (redis.call('TIME')[1] + 600) * 1000) \
+                    for i = 1, ARGV[1] do redis.call('ZADD', KEYS[3], i, 'reader:' .. i) \
+                    redis.call('HSET', KEYS[4], 'reader:' .. i, beat .. ' ' .. ARGV[2]) end";
+        let record = format!("3000 {TTL} 1 7 1 {ALL} {CHANNEL}");
+        self.run(fill, &[&count.to_string(), &record]).unwrap();
+    }
+
     fn members(&mut self) -> Vec<String> {
         let key = self.keys[0].clone();
         self.command(&["ZRANGE", &key, "0", "-1"])
@@ -265,12 +274,7 @@ fn one_release_admits_more_readers_than_one_read_of_the_queue_returns() {
     let mut client = Client::new(&server, "k");
     let writer = &WRITER;
     assert_eq!(client.acquire(writer)[0], 1);
-    for number in 0..100 {
-        let value = format!("reader:{number}");
-        let all = ALL.to_string();
-        let arguments = [&value, FLOOR, "3000", TTL, "1", "7", "1", &all, CHANNEL];
-        assert_eq!(client.numbers("enqueue", &arguments)[0], 0);
-    }
+    client.queue_readers(100);
     assert_eq!(client.numbers("release", &[writer.value, CHANNEL]), [1]);
     assert_eq!(client.members().len(), 100);
     assert!(client.queued().is_empty() && !client.exists(3) && !client.exists(4));
@@ -282,13 +286,7 @@ fn p11_a_heartbeat_admits_the_readers_that_one_release_has_left_waiting() {
     let server = Server::start();
     let mut client = Client::new(&server, "k");
     assert_eq!(client.acquire(&WRITER)[0], 1);
-    // One script queues them all, so that none expires while the others are still being queued.
-    let fill = "local now = redis.call('TIME') \
-                local beat = string.format('%.0f', now[1] * 1000 + math.floor(now[2] / 1000)) \
-                for i = 1, ARGV[1] do redis.call('ZADD', KEYS[3], i, 'reader:' .. i) \
-                redis.call('HSET', KEYS[4], 'reader:' .. i, beat .. ' ' .. ARGV[2]) end";
-    let record = format!("3000 {TTL} 1 7 1 {ALL} {CHANNEL}");
-    client.run(fill, &[&READERS.to_string(), &record]).unwrap();
+    client.queue_readers(READERS);
     assert_eq!(client.numbers("release", &[WRITER.value, CHANNEL]), [1]);
     let admitted = client.members().len();
     assert!(
