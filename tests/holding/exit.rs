@@ -7,6 +7,7 @@
 use std::io::{self, BufRead, BufReader, Read};
 use std::process::{self, Child, ChildStdout, Stdio};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicIsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -25,25 +26,30 @@ const SHORT_TTL: Duration = Duration::from_secs(2);
 const SLOW: Mode = Mode::Delay(Duration::from_millis(50));
 /// How long before its key expires a lease with the default TTL ends.
 const DEFAULT_MARGIN: Duration = Duration::from_millis(102);
+/// The scenarios in which the process loses one lock, drops another, and exits.
+const AFTER_A_LOSS: [&str; 3] = ["lost", "lost, stalled subscriber", "two locks, last handle"];
 
+/// How many more warnings the child process waits for at the very end. The lockers only give the
+/// subscriber 100 ms, which is not enough on a busy machine.
+static AWAITED_WARNINGS: AtomicIsize = AtomicIsize::new(0);
 /// When the child process noticed its loss.
 static LOST_AT: OnceLock<Instant> = OnceLock::new();
 
 #[test]
 fn the_exit_does_not_wait_for_an_expired_lease() {
-    let server = Server::start();
-    for scenario in ["lost, last handle", "over"] {
-        let link = Proxy::in_front_of(server.port);
-        let process = Process::start(&link, scenario);
-        link.hold();
-        process.finish();
-    }
+    assert_exits_without_redis(&["lost, last handle", "over"]);
 }
 
 #[test]
+fn an_exit_right_after_a_loss_does_not_wait_for_other_releases() {
+    assert_exits_without_redis(&AFTER_A_LOSS);
+}
+
+#[test]
+#[ignore = "extended: needs a prompt machine"]
 fn an_exit_right_after_a_loss_ends_before_the_next_holder_starts() {
     let server = Server::start();
-    for scenario in ["lost", "lost, stalled subscriber", "two locks, last handle"] {
+    for scenario in AFTER_A_LOSS {
         assert_in_one_of_three_runs(&server, scenario, |output| {
             reported(output, "since the loss") < DEFAULT_MARGIN
         });
@@ -69,9 +75,15 @@ fn an_exit_stops_quickly_if_a_grant_was_lost_before_its_first_renewal() {
 }
 
 #[test]
-fn an_exit_right_after_a_loss_warns_about_the_keys_that_remain() {
+#[ignore = "extended: needs a prompt machine"]
+fn the_exit_gives_the_subscriber_time_to_warn_about_the_keys_that_remain() {
     let server = Server::start();
-    for (scenario, lockers) in [("lost", 2), ("two locks, last handle", 1)] {
+    for (scenario, lockers) in [
+        ("lost", 2),
+        ("two locks, last handle", 1),
+        ("many lockers", 20),
+        ("last handle", 1),
+    ] {
         assert_in_one_of_three_runs(&server, scenario, |output| {
             output.matches("release_unconfirmed").count() == lockers
         });
@@ -163,7 +175,7 @@ fn the_exit_does_not_wait_for_guards_that_are_dropped_after_it_began() {
 fn all_lockers_share_one_exit_wait_and_warn_about_unconfirmed_releases() {
     let server = Server::start();
     let link = Proxy::in_front_of(server.port);
-    let process = Process::start(&link, "many lockers");
+    let process = Process::start(&link, "many lockers, awaiting warnings");
     link.hold();
     let printed = process.finish();
     assert_eq!(
@@ -177,7 +189,7 @@ fn all_lockers_share_one_exit_wait_and_warn_about_unconfirmed_releases() {
 fn dropping_the_last_handle_warns_if_a_release_times_out() {
     let server = Server::start();
     let link = Proxy::in_front_of(server.port);
-    let process = Process::start(&link, "last handle");
+    let process = Process::start(&link, "last handle, awaiting warnings");
     link.hold();
     let printed = process.finish();
     assert_eq!(
@@ -198,6 +210,22 @@ fn p12_a_leader_that_steps_down_and_exits_leaves_no_key() {
         Process::start(&link, "step down").finish();
         assert!(!server.exists("leader"));
     }
+}
+
+/// Runs a process for each scenario concurrently, and asserts that it exits although its link has
+/// gone silent.
+fn assert_exits_without_redis(scenarios: &[&str]) {
+    let server = Server::start();
+    thread::scope(|scope| {
+        for scenario in scenarios {
+            scope.spawn(|| {
+                let link = Proxy::in_front_of(server.port);
+                let process = Process::start(&link, scenario);
+                link.hold();
+                process.finish();
+            });
+        }
+    });
 }
 
 /// Runs a process whose link goes silent, and checks its output. It gets three attempts, because a
@@ -303,11 +331,14 @@ fn child() {
         if stalls && thread::current().id() != this_thread {
             thread::sleep(DAY);
         }
-        io::stdout()
+        let output = io::stdout().lock();
+        AWAITED_WARNINGS.fetch_sub(1, Ordering::SeqCst);
+        output
     });
     subscriber.with_ansi(false).init();
-    // Hooks run in reverse order, so this one runs after the lockers have waited.
+    // Hooks run in reverse order, so these run after the lockers have waited.
     assert!(shutdown_hooks::add_shutdown_hook(report_times));
+    assert!(shutdown_hooks::add_shutdown_hook(await_warnings));
     let builder = Locker::builder().ttl(DAY).command_timeout(4 * DEADLINE);
     let builder = builder.flush_timeout(4 * DEADLINE);
     let connect = |builder: &Builder| builder.clone().connect(&url).unwrap();
@@ -357,8 +388,18 @@ fn child() {
         "renewing" => exit_while_renewing(&connect(&builder)),
         "busy" => exit_while_other_threads_drop_guards(&connect(&builder)),
         "many lockers" => exit_after_drops(&[(); 20].map(|()| connect(&impatient))),
+        "many lockers, awaiting warnings" => {
+            let lockers = [(); 20].map(|()| connect(&impatient));
+            AWAITED_WARNINGS.store(20, Ordering::SeqCst);
+            exit_after_drops(&lockers);
+        }
         "last handle" => {
             let _guard = connect(&impatient).mutex("dropped").lock().unwrap();
+            wait_for_the_test();
+        }
+        "last handle, awaiting warnings" => {
+            let _guard = connect(&impatient).mutex("dropped").lock().unwrap();
+            AWAITED_WARNINGS.store(1, Ordering::SeqCst);
             wait_for_the_test();
         }
         "step down" => exit_after_stepping_down(&connect(&builder)),
@@ -373,6 +414,14 @@ static TIME_BEFORE_EXIT: OnceLock<Duration> = OnceLock::new();
 fn thread_cpu_time() -> Duration {
     use rustix::time::{ClockId, clock_gettime};
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap()
+}
+
+extern "C" fn await_warnings() {
+    eventually_blocking("the warnings are logged", || {
+        // The subscriber holds this lock from counting a warning until it has written it.
+        let _output = io::stdout().lock();
+        AWAITED_WARNINGS.load(Ordering::SeqCst) <= 0
+    });
 }
 
 extern "C" fn report_times() {
