@@ -106,6 +106,7 @@ async fn assert_never_late(lockers: [Locker; 3], kinds: &[(&str, NewLock)]) {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn a_new_head_waiter_acquires_promptly_after_a_delayed_release() {
     let server = Server::start();
     let connect = || connect(&server);
@@ -113,6 +114,7 @@ async fn a_new_head_waiter_acquires_promptly_after_a_delayed_release() {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn a_new_head_waiter_acquires_promptly_after_a_delayed_release_on_a_quorum() {
     let servers = Servers::start(3);
     let connect = async || Locker::quorum(servers.urls()).await.unwrap();

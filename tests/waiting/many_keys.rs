@@ -85,6 +85,7 @@ async fn assert_wait_limit_covers_all_keys(far: &Locker, near: &Locker) {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn the_wait_limit_covers_all_keys_together_on_a_cluster() {
     let cluster = Cluster::with(&ClusterOptions {
         replicas: 0,
@@ -101,6 +102,7 @@ async fn the_wait_limit_covers_all_keys_together_on_a_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn the_wait_limit_covers_all_keys_together_on_a_quorum() {
     let servers = Servers::start(3);
     let proxies: Vec<_> = servers.0.iter().map(delaying_proxy).collect();

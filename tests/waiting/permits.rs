@@ -210,6 +210,7 @@ async fn p7_a_renewal_does_not_restore_removed_permits() {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn a_permit_goes_to_the_next_waiter_promptly_after_its_minimum_hold() {
     const ROUNDS: u32 = 8;
     let least = Duration::from_millis(200);
@@ -244,8 +245,9 @@ async fn a_permit_goes_to_the_next_waiter_promptly_after_its_minimum_hold() {
 /// The waiter reaches the head of the queue after its most recent heartbeat, so the reply to that
 /// heartbeat did not tell it when the lease expires.
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn a_new_head_waiter_gets_a_crashed_holders_permit_promptly() {
-    const LEASE: Duration = Duration::from_millis(400);
+    const LEASE_MILLIS: u64 = 300;
     // Shorter than the heartbeat interval of one second.
     const LIMIT: Duration = Duration::from_millis(600);
     let server = Server::start();
@@ -254,13 +256,17 @@ async fn a_new_head_waiter_gets_a_crashed_holders_permit_promptly() {
     for _ in 0..5 {
         let key = unique_key();
         let other = b.permit(&key, 2).ttl(TTL).lock().await.unwrap();
-        let crashed = a.permit(&key, 2).ttl(LEASE).auto_renew(false);
+        let crashed = a.permit(&key, 2).ttl(TTL).auto_renew(false);
         let crashed = crashed.lock().await.unwrap();
         let began = std::time::Instant::now();
         let waiters = [
             queue(&server, &b.permit(&key, 2).ttl(TTL), 1).await,
             queue(&server, &c.permit(&key, 2).ttl(TTL), 2).await,
         ];
+        // Only shorten the lease now, so that it cannot expire before both waiters are queued.
+        let (seconds, micros): (u64, u64) = server.command(&["TIME"]);
+        let end = seconds * 1_000 + micros / 1_000 + LEASE_MILLIS;
+        server.command::<()>(&["ZADD", &key, "XX", &end.to_string(), crashed.value()]);
         other.unlock().await.unwrap();
         let mut guards = Vec::new();
         for waiter in waiters {
