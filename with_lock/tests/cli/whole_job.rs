@@ -171,7 +171,9 @@ fn p1_the_lock_is_renewed_while_any_process_of_the_job_is_running() {
 #[test]
 fn p1_a_job_can_clean_up_when_with_lock_is_killed() {
     for_each_shape(|scene| {
-        let first = scene.first("--ttl 6s");
+        // The job only gets a third to a half of the TTL to clean up, and a busy machine can stall
+        // it for seconds.
+        let first = scene.first("--ttl 20s");
         let second = scene.second();
         first.signal(Signal::KILL);
         scene.last_write_before(second);
