@@ -531,7 +531,7 @@ async fn p13_locks_are_acquired_while_connections_break() {
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let tasks = locks(&locker, MANY).into_iter().map(|lock| {
         tokio::spawn(async move {
-            for _ in 0..30 {
+            for _ in rounds(30) {
                 let guard = lock.lock().await.unwrap();
                 // If there is no reply, the release continues in the background.
                 let _ = guard.unlock().await;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use redlease::{LockGuard, Locker};
-use testkit::{DEADLINE, Server, unique_key};
+use testkit::{DEADLINE, Server, eventually, rounds, unique_key};
 use tokio::time::timeout;
 
 use crate::common::short_waits::retry_if_unavailable;
@@ -146,6 +146,10 @@ async fn p1_p8_hold_while_the_server_freezes_forgets_scripts_and_drops_connectio
             }
         }
     }
+    eventually("the lock has been acquired more than 5 times", || {
+        log.lock().unwrap().len() > 5
+    })
+    .await;
     stop.store(true, Ordering::SeqCst);
     for task in tasks {
         timeout(DEADLINE, task)
@@ -155,11 +159,6 @@ async fn p1_p8_hold_while_the_server_freezes_forgets_scripts_and_drops_connectio
     }
     watch.await.unwrap();
     let log = log.lock().unwrap();
-    assert!(
-        log.len() > 5,
-        "expected more than 5 acquisitions, got {}",
-        log.len()
-    );
     assert_fences_grow(&log);
 }
 
@@ -342,7 +341,7 @@ async fn p8_unused_reserved_fencing_tokens_are_returned() {
             for _ in 0..3 {
                 let (locker, lock) = (locker.clone(), lock.clone().handover_for(WINDOW));
                 tasks.push(tokio::spawn(async move {
-                    for _ in 0..20 {
+                    for _ in rounds(20) {
                         let guard = lock.lock().await.unwrap();
                         let released = match how {
                             "release" => guard.unlock().await,

@@ -24,7 +24,7 @@ async fn p1_held_permits_never_exceed_the_limit() {
         let lock = lockers[number % 3].permits(&key, count, LIMIT).ttl(TTL);
         let (held, most) = (Arc::clone(&held), Arc::clone(&most));
         tasks.push(tokio::spawn(async move {
-            for _ in 0..20 {
+            for _ in rounds(20) {
                 let guard = lock.lock().await.unwrap();
                 let now = held.fetch_add(count, Ordering::SeqCst) + count;
                 most.fetch_max(now, Ordering::SeqCst);

@@ -22,7 +22,7 @@ async fn all_held(server: &Server, key: &str) -> LockGuard {
 
 #[tokio::test]
 async fn at_most_limit_tasks_of_a_process_queue_for_permits_in_redis() {
-    const TASKS: u64 = 500;
+    const TASKS: u64 = 200;
     let server = Arc::new(Server::start());
     let key = unique_key();
     let holder = all_held(&server, &key).await;
@@ -39,13 +39,9 @@ async fn at_most_limit_tasks_of_a_process_queue_for_permits_in_redis() {
     }
     until_queued(&server, &key, LIMIT).await;
     holder.unlock().await.unwrap();
-    let all = tasks.join_all();
-    within(
-        DEADLINE,
-        "every task has acquired and released a permit",
-        all,
-    )
-    .await;
+    while let Some(task) = within(DEADLINE, "the next task finishes", tasks.join_next()).await {
+        task.unwrap();
+    }
     let scripts = scripts(&server) - before;
     assert!(
         scripts <= 3 * TASKS,

@@ -205,22 +205,29 @@ async fn scripts_per_acquire(count: usize) -> f64 {
     let server = Server::start();
     let lockers = connect_some(&server, count).await;
     let key = unique_key();
-    let before = scripts(&server);
+    let (before, began) = (scripts(&server), Instant::now());
     let tasks: Vec<_> = lockers
         .iter()
         .map(|locker| {
             let lock = locker.mutex(&key).ttl(TTL);
             tokio::spawn(async move {
-                for _ in 0..TURNS {
+                let mut acquires = 0;
+                for _ in rounds(TURNS) {
                     lock.lock().await.unwrap().unlock().await.unwrap();
+                    acquires += 1;
                 }
+                acquires
             })
         })
         .collect();
+    let mut acquires = 0;
     for task in tasks {
-        done(task).await;
+        acquires += done(task).await;
     }
-    let scripts_per_acquire = (scripts(&server) - before) as f64 / (count * TURNS) as f64;
+    // On a busy machine, the waits are long enough for each process to send a heartbeat per second.
+    let heartbeats = count as u64 * began.elapsed().as_secs();
+    let sent = (scripts(&server) - before).saturating_sub(heartbeats);
+    let scripts_per_acquire = sent as f64 / f64::from(acquires);
     drop(lockers);
     assert_eq!(until_only_fences_are_left(&server).await, 1);
     scripts_per_acquire

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use redlease::{Error, Lock, LockGuard, Locker, blocking};
-use testkit::{DEADLINE, Server, eventually, unique_key};
+use testkit::{DEADLINE, Server, eventually, rounds, unique_key};
 use tokio::time::timeout;
 
 use crate::common::short_waits::retry_case_if_unavailable;
@@ -34,7 +34,7 @@ async fn try_lock_in_time(lock: &Lock) -> Option<LockGuard> {
 
 async fn assert_free_after_drop(locker: &Locker) -> Result<(), Error> {
     for pair in pairs(locker) {
-        for round in 0..ROUNDS {
+        for round in rounds(ROUNDS) {
             let lock = &pair[round % 2];
             let guard = match round % 4 {
                 0 | 1 => try_lock_in_time(lock).await,
@@ -68,7 +68,7 @@ fn a_lock_that_was_just_dropped_is_free_for_a_blocking_try_lock() {
         let several = locker.all([unique_key(), unique_key()]);
         let permit = locker.permit(unique_key(), 1);
         for lock in [locker.mutex(unique_key()), several, permit] {
-            for round in 0..ROUNDS {
+            for round in rounds(ROUNDS) {
                 let guard = lock.try_lock().unwrap();
                 drop(guard.unwrap_or_else(|| {
                     panic!("a lock that was just dropped should be free: {lock:?}, round {round}")
