@@ -30,7 +30,7 @@ async fn p3_the_local_deadline_is_before_the_keys_expiry() {
     let locker = connect(&server).await;
     for round in 0..50 {
         let key = unique_key();
-        let lock = locker.mutex(&key).ttl(TTL).auto_renew(round % 2 == 0);
+        let lock = locker.mutex(&key).ttl(DEADLINE).auto_renew(round % 2 == 0);
         let guard = lock.lock().await.unwrap();
         let read = Instant::now();
         let ours = guard.remaining();
@@ -38,7 +38,7 @@ async fn p3_the_local_deadline_is_before_the_keys_expiry() {
         let theirs = pttl(&server, &key) + read.elapsed() + CLOCK_TOLERANCE;
         assert!(ours > Duration::ZERO);
         assert!(
-            ours + TTL / 100 <= theirs,
+            ours + DEADLINE / 100 <= theirs,
             "the guard's remaining time ({ours:?}) must be safely below the key's ({theirs:?})"
         );
     }

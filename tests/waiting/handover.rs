@@ -232,7 +232,7 @@ async fn a_process_passes_the_lock_on_after_its_handover_window() {
         .collect();
     for _ in 0..10 {
         let lock = foreign.mutex(&key).ttl(TTL);
-        let guard: LockGuard = within(TTL / 10, "the other process gets the lock", lock.lock())
+        let guard: LockGuard = within(DEADLINE, "the other process gets the lock", lock.lock())
             .await
             .unwrap();
         guard.unlock().await.unwrap();

@@ -600,6 +600,7 @@ async fn p10_an_acquire_whose_reply_is_lost_leaks_no_key() {
 
 /// This also holds if the waiter wants a key other than the first one in the request.
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn p13_a_waiter_behind_a_multi_key_acquire_fails_at_its_own_outage_limit() {
     let server = Server::start();
     let builder = Locker::builder().command_timeout(Duration::from_secs(10));

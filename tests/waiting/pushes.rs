@@ -14,8 +14,8 @@ const SOON: Duration = Duration::from_millis(500);
 /// A busy machine may occasionally miss [`SOON`], but a waiter that relies on heartbeats alone
 /// misses it every time.
 const ATTEMPTS: usize = 5;
-/// Much shorter than the time until the next renewal.
-const BEFORE_RENEWAL: Duration = Duration::from_secs(3);
+/// Long enough that no renewal is due within [`DEADLINE`], so only a push can reveal a change.
+const TTL: Duration = Duration::from_secs(600);
 
 /// Waits until a waiter has just sent a heartbeat, so that the next one is a full interval away.
 async fn wait_for_heartbeat(server: &Server) {
@@ -108,7 +108,7 @@ impl Theft {
 async fn expect_loss(server: &Server, guard: LockGuard, theft: Theft) {
     let what = format!("the lost token fires after the key is tampered with ({theft:?})");
     theft.commit(server, guard.key());
-    within(BEFORE_RENEWAL, &what, guard.lost().cancelled()).await;
+    within(DEADLINE, &what, guard.lost().cancelled()).await;
     let reason = guard.lost_reason();
     assert!(theft.is(reason), "{theft:?}: {reason:?}");
     assert!(guard.is_lost());
@@ -137,7 +137,7 @@ async fn p4_a_theft_cancels_the_token_of_a_renewed_guard() {
         let guard = lock.clone().lock().await.unwrap();
         guard.renew().await.unwrap();
         expect_loss(&server, guard, theft).await;
-        let lock = lock.renew_every(TTL / 100);
+        let lock = lock.renew_every(Duration::from_millis(300));
         let guard = match theft {
             Theft::Del | Theft::Flush => lock.lock().await.unwrap(),
             Theft::Steal | Theft::Hash => continue,
@@ -232,7 +232,7 @@ fn p4_a_theft_cancels_the_token_of_a_blocking_guard() {
         theft.commit(&server, guard.key());
         while !guard.lost().is_cancelled() {
             assert!(
-                start.elapsed() < BEFORE_RENEWAL,
+                start.elapsed() < DEADLINE,
                 "the lost token should fire before the next renewal ({theft:?})"
             );
             std::thread::sleep(Duration::from_millis(1));
@@ -249,7 +249,7 @@ async fn p4_force_release_cancels_the_token_of_our_own_guard() {
     let guard = lock.lock().await.unwrap();
     assert!(lock.force_release().await.unwrap());
     within(
-        BEFORE_RENEWAL,
+        DEADLINE,
         "the lost token fires after `force_release`",
         guard.lost().cancelled(),
     )
@@ -306,11 +306,11 @@ async fn p4_a_theft_cancels_the_token_after_many_renewals() {
 
 /// Shortens the TTL of a guard's key, and waits until it has been restored.
 fn expect_repair(server: &Server, key: &str) {
-    let () = server.command(&["PEXPIRE", key, "5000"]);
+    let () = server.command(&["PEXPIRE", key, "60000"]);
     let start = Instant::now();
-    while server.command::<u64>(&["PTTL", key]) < 25_000 {
+    while server.command::<u64>(&["PTTL", key]) <= 60_000 {
         assert!(
-            start.elapsed() < BEFORE_RENEWAL,
+            start.elapsed() < DEADLINE,
             "the watchdog should restore the key's TTL before the next renewal"
         );
         std::thread::sleep(Duration::from_millis(1));
@@ -342,7 +342,7 @@ fn the_watchdog_still_gets_invalidations_after_many_renewals() {
     Theft::Steal.commit(&server, guard.key());
     while !guard.lost().is_cancelled() {
         assert!(
-            start.elapsed() < BEFORE_RENEWAL,
+            start.elapsed() < DEADLINE,
             "the lost token should fire before the next renewal"
         );
         std::thread::sleep(Duration::from_millis(1));
@@ -360,7 +360,7 @@ async fn a_harmless_change_to_the_key_causes_one_check_and_no_loss() {
     })
     .await;
     let (before, writes) = (scripts(&server), server.calls("pexpire"));
-    let () = server.command(&["PEXPIRE", guard.key(), "60000"]);
+    let () = server.command(&["PEXPIRE", guard.key(), "1200000"]);
     eventually("the watchdog checks the changed key", || {
         scripts(&server) > before
     })
@@ -389,12 +389,14 @@ async fn p11_a_waiter_gets_a_free_lock_although_its_connections_keep_being_kille
         let client = redis::Client::open(url).unwrap();
         let mut connection = client.get_multiplexed_async_connection().await.unwrap();
         loop {
+            let began = Instant::now();
             for kind in ["normal", "pubsub"] {
                 let mut kill = redis::cmd("CLIENT");
                 kill.arg("KILL").arg("TYPE").arg(kind);
                 let () = kill.query_async(&mut connection).await.unwrap();
             }
-            sleep(Duration::from_millis(200)).await;
+            // Leave time to reconnect, which takes several times as many round trips.
+            sleep(Duration::from_millis(200) + 5 * began.elapsed()).await;
         }
     });
     // The test's own connections may be killed too, so its commands are retried.
@@ -425,7 +427,7 @@ async fn p11_a_waiter_gets_a_free_lock_although_its_connections_keep_being_kille
         assert!(!waiter.is_finished());
         command(["DEL", &key, ""]);
         let guard = within(
-            BEFORE_RENEWAL,
+            DEADLINE,
             "the waiter gets the lock after the foreign key is deleted",
             waiter,
         )

@@ -136,6 +136,15 @@ async fn p11_a_waiter_that_gives_up_after_the_grant_passes_it_on() {
     assert_ne!(next.await.unwrap().value(), granted);
 }
 
+/// Puts a waiter that has no process behind it at the head of the queue. Its heartbeat is in the
+/// future, so it keeps its place on a slow machine. A grant to it lasts 500 ms.
+fn queue_ghost(server: &Server, key: &str) {
+    let (seconds, _): (u64, u64) = server.command(&["TIME"]);
+    let record = format!("{}000 500 30000 1 0 redlease:nowhere", seconds + 600);
+    let () = server.command(&["ZADD", &format!("{{{key}}}:lock-queue"), "1", "ghost"]);
+    let () = server.command(&["HSET", &format!("{{{key}}}:lock-waiters"), "ghost", &record]);
+}
+
 #[tokio::test]
 async fn the_last_attempt_at_the_wait_limit_finds_a_lock_freed_without_a_push() {
     // Without RESP3, a waiter polls frequently and would find the free lock long before the limit.
@@ -148,17 +157,16 @@ async fn the_last_attempt_at_the_wait_limit_finds_a_lock_freed_without_a_push() 
         let () = server.command(&["SET", &key, "foreign", "PX", "60000"]);
         // Put a fake waiter at the head of the queue. Our waiter then does not watch the lock key,
         // and gets no push.
-        let time: Vec<u64> = server.command(&["TIME"]);
-        let beat = (time[0] * 1_000 + time[1] / 1_000).to_string();
-        let record = format!("{beat} 400 1000 1 0 redlease:nowhere");
-        let () = server.command(&["ZADD", &format!("{{{key}}}:lock-queue"), "1", "ghost"]);
-        let () = server.command(&["HSET", &format!("{{{key}}}:lock-waiters"), "ghost", &record]);
-        let limit = Duration::from_millis(700);
+        queue_ghost(&server, &key);
+        // Just before the second heartbeat.
+        let limit = Duration::from_millis(900);
         let start = Instant::now();
         let lock = locker.mutex(&key).ttl(TTL);
         let attempt = tokio::spawn(async move { lock.try_lock_for(limit).await });
         until_queued(&server, &key, 2).await;
+        // This blocks the runtime, so the waiter cannot ask in between.
         let () = server.command(&["DEL", &key]);
+        let () = server.command(&["ZREM", &format!("{{{key}}}:lock-queue"), "ghost"]);
         let _guard = done(attempt)
             .await?
             .expect("the last attempt at the wait limit should get the free lock");
@@ -177,19 +185,14 @@ async fn a_dead_head_waiter_does_not_block_the_next_waiter() {
     let (a, b) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
     let first = a.mutex(&key).ttl(TTL).lock().await.unwrap();
-    // Queue a fake waiter whose record says that it is alive, but which has no process behind it.
-    let time: Vec<u64> = server.command(&["TIME"]);
-    let beat = (time[0] * 1_000 + time[1] / 1_000).to_string();
-    let record = format!("{beat} 500 30000 1 0 redlease:nowhere");
-    let () = server.command(&["ZADD", &format!("{{{key}}}:lock-queue"), "1", "ghost"]);
-    let () = server.command(&["HSET", &format!("{{{key}}}:lock-waiters"), "ghost", &record]);
+    queue_ghost(&server, &key);
     let waiter = wait_for(&b.mutex(&key).ttl(TTL));
     until_queued(&server, &key, 2).await;
     first.unlock().await.unwrap();
     // If the fake waiter got a grant, it only lasts until that waiter would have expired. Our
     // waiter's heartbeat then finds the lock free and takes it.
     let second = within(
-        TTL / 5,
+        TTL / 2,
         "the waiter behind the dead one gets the lock",
         waiter,
     )

@@ -55,7 +55,8 @@ async fn a_lock_that_was_just_dropped_is_free_for_try_lock() {
     retry_case_if_unavailable(async || assert_free_after_drop(&locker).await).await;
 }
 
-#[tokio::test]
+/// With paused time, a busy machine cannot delay the release beyond what `try_lock_for` waits for it.
+#[tokio::test(start_paused = true)]
 async fn a_lock_in_memory_that_was_just_dropped_is_free_for_try_lock() {
     assert_free_after_drop(&Locker::in_memory()).await.unwrap();
 }
