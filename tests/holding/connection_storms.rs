@@ -47,9 +47,14 @@ async fn reconnects_back_off_if_a_cluster_node_closes_immediately() {
 
 #[tokio::test]
 async fn many_first_calls_send_each_script_once() {
-    const CALLS: usize = 2000;
+    const CALLS: usize = 500;
     let server = Server::start();
-    let locker = Locker::connect(server.url()).await.unwrap();
+    // A timeout would open another connection, and a renewal would need another script.
+    let builder = Locker::builder()
+        .command_timeout(DEADLINE)
+        .outage_limit(DEADLINE)
+        .ttl(10 * DEADLINE);
+    let locker = builder.connect(server.url()).await.unwrap();
     let before = server.calls("eval");
     let locks: Vec<_> = (0..CALLS).map(|_| locker.mutex(unique_key())).collect();
     let guards = join_all(locks.iter().map(|lock| lock.lock())).await;

@@ -98,14 +98,17 @@ async fn the_first_acquire_waits_for_a_server_that_starts_later() {
         .outage_limit(2 * DEADLINE);
     let first = wait_for(&lock);
     let again = lock.clone();
-    let limited = tokio::spawn(async move { again.try_lock_for(Duration::MAX).await });
+    // Drop the guard immediately, because this call may go first if the restart blocks the runtime
+    // for more than a second (P11).
+    let limited =
+        tokio::spawn(async move { again.try_lock_for(Duration::MAX).await.unwrap().is_some() });
     tokio::time::sleep(SHORT).await;
     assert!(!first.is_finished() && !limited.is_finished());
     server.restart();
     let guard = done(first).await;
     assert_eq!(server.get(lock.key()).as_deref(), Some(guard.value()));
     drop(guard);
-    assert!(done(limited).await.unwrap().is_some());
+    assert!(done(limited).await);
 }
 
 #[tokio::test]

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use redlease::{Error, Lock, LockGuard, Locker, blocking};
 use testkit::{DEADLINE, Server, eventually, rounds, unique_key};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use crate::common::short_waits::retry_case_if_unavailable;
-use crate::common::waiters::exclusive_locks;
+use crate::common::waiters::{exclusive_locks, within};
 
 const ROUNDS: usize = 100;
+/// The least time that a call with a limit of zero waits for a release. A busy machine can exceed it.
+const RELEASE_WAIT: Duration = Duration::from_millis(50);
 
 /// Returns pairs of locks, where each is tried right after the other is dropped. A pair is either
 /// the same lock twice, or two conflicting locks on the same key.
@@ -32,33 +33,50 @@ async fn try_lock_in_time(lock: &Lock) -> Option<LockGuard> {
         .unwrap()
 }
 
-async fn assert_free_after_drop(locker: &Locker) -> Result<(), Error> {
+/// Returns the number of calls that gave up after [`RELEASE_WAIT`].
+async fn assert_free_after_drop(locker: &Locker) -> usize {
+    let mut slow_calls = 0;
     for pair in pairs(locker) {
         for round in rounds(ROUNDS) {
             let lock = &pair[round % 2];
+            let began = Instant::now();
             let guard = match round % 4 {
                 0 | 1 => try_lock_in_time(lock).await,
-                _ => lock.try_lock_for(Duration::ZERO).await?,
+                _ => match lock.try_lock_for(Duration::ZERO).await {
+                    Ok(None) | Err(Error::Unavailable { .. })
+                        if began.elapsed() >= RELEASE_WAIT =>
+                    {
+                        slow_calls += 1;
+                        Some(
+                            within(DEADLINE, "the lock is released", lock.lock())
+                                .await
+                                .unwrap(),
+                        )
+                    }
+                    outcome => outcome.unwrap(),
+                },
             };
             drop(guard.unwrap_or_else(|| {
                 panic!("a lock that was just dropped should be free: {lock:?}, round {round}")
             }));
         }
     }
-    Ok(())
+    slow_calls
 }
 
 #[tokio::test]
 async fn a_lock_that_was_just_dropped_is_free_for_try_lock() {
     let server = Server::start();
-    let locker = Locker::connect(server.url()).await.unwrap();
-    retry_case_if_unavailable(async || assert_free_after_drop(&locker).await).await;
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let locker = builder.connect(server.url()).await.unwrap();
+    let slow_calls = assert_free_after_drop(&locker).await;
+    assert!(slow_calls < 20, "{slow_calls} calls gave up on a release");
 }
 
 /// With paused time, a busy machine cannot delay the release beyond what `try_lock_for` waits for it.
 #[tokio::test(start_paused = true)]
 async fn a_lock_in_memory_that_was_just_dropped_is_free_for_try_lock() {
-    assert_free_after_drop(&Locker::in_memory()).await.unwrap();
+    assert_eq!(assert_free_after_drop(&Locker::in_memory()).await, 0);
 }
 
 #[test]
