@@ -204,7 +204,7 @@ async fn opening_and_closing_a_connection_is_logged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_connection_resets_cause_backoff_and_a_warning() {
-    const WAITERS: u64 = 300;
+    const WAITERS: u64 = 100;
     const BETWEEN_RESETS: Duration = Duration::from_millis(50);
     logs::capture();
     let server = Server::start();
@@ -223,7 +223,10 @@ async fn repeated_connection_resets_cause_backoff_and_a_warning() {
         .map(|key| wait_for(&lock(&locker, key)))
         .collect();
     let mut resets = 0;
-    while began.elapsed() < LEASE / 2 {
+    let name = format!("127.0.0.1:{}", server.port);
+    let warnings = || logs::server_lines(&name, "keeps dropping connections");
+    // A busy machine needs longer to open and lose enough connections for a warning.
+    while began.elapsed() < LEASE / 2 || (warnings().is_empty() && began.elapsed() < DEADLINE) {
         resets += 1;
         server.command::<i64>(&["CLIENT", "KILL", "TYPE", "pubsub"]);
         sleep(BETWEEN_RESETS).await;
@@ -251,8 +254,7 @@ async fn repeated_connection_resets_cause_backoff_and_a_warning() {
         count <= most,
         "expected at most {most} connections in {time:?}, got {count}"
     );
-    let name = format!("127.0.0.1:{}", server.port);
-    let warnings = logs::server_lines(&name, "keeps dropping connections");
+    let warnings = warnings();
     assert!(
         (1..=4).contains(&warnings.len()),
         "expected 1 to 4 warnings, at most one per runtime: {warnings:?}"

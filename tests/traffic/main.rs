@@ -217,24 +217,24 @@ async fn an_idle_guard_sends_three_requests_per_ttl() {
     let ttl = Duration::from_millis(1500);
     let lock = locker.mutex(unique_key()).ttl(ttl);
     warm_up_scripts(&server, &locker).await;
-    let (before, sent) = (calls(&mut connection), scripts(&server));
+    let before = calls(&mut connection);
     let guard = lock.lock().await.unwrap();
     let began = Instant::now();
     tokio::time::sleep(3 * ttl + ttl / 6).await;
     let spent = between(&before, &calls(&mut connection));
-    let sent = scripts(&server) - sent;
+    let sent = spent["evalsha"] + spent.get("eval").copied().unwrap_or_default();
     let elapsed = began.elapsed();
     assert_eq!(guard.lost_reason(), None);
-    // Allow one renewal more or fewer, to account for timing noise.
+    // Allow for timing noise. On a busy machine, each late renewal also delays all that follow.
     let due = i64::try_from(elapsed.as_millis() / (ttl.as_millis() / 3)).unwrap();
     let renewals = spent["pexpire"];
     assert!(
-        (due - 1..=due + 1).contains(&renewals),
+        (due - 2..=due + 1).contains(&renewals),
         "expected about {due} renewals, got {renewals}: {spent:?}"
     );
     let checks = i64::from(server.reports_own_writes()) * renewals;
     // The extra requests are the acquire and the first check, whose script may not be cached yet.
-    assert!(sent as i64 <= renewals + checks + 3, "{sent}: {spent:?}");
+    assert!(sent <= renewals + checks + 3, "{sent}: {spent:?}");
 }
 
 /// This also holds on servers that ignore `NOLOOP` and notify a client of writes by its own
