@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use certificates::Authority;
 use parking_lot::Mutex;
-use redlease::{Error, InMemory, Lock, LockGuard, Locker, blocking};
+use redlease::{Builder, Error, InMemory, Lock, LockGuard, Locker, blocking};
 use testkit::{
     Cluster, ClusterOptions, DEADLINE, MASTER, SentinelOptions, Sentinels, Server, Servers,
 };
@@ -111,19 +111,19 @@ static SENTINELS: Shared<Sentinels> = Shared::new();
 pub async fn tcp() -> Option<Backend> {
     let server = Server::start();
     let url = server.url();
-    Backend::of(server, async || Locker::connect(&url).await).await
+    Backend::of(server, async || builder().connect(&url).await).await
 }
 
 pub async fn tcp_resp2() -> Option<Backend> {
     let server = Server::start();
     let url = format!("{}?protocol=resp2", server.url());
-    Backend::of(server, async || Locker::connect(&url).await).await
+    Backend::of(server, async || builder().connect(&url).await).await
 }
 
 pub async fn unix_socket() -> Option<Backend> {
     let server = Server::start();
     let url = format!("unix://{}", server.socket().display());
-    Backend::of(server, async || Locker::connect(&url).await).await
+    Backend::of(server, async || builder().connect(&url).await).await
 }
 
 /// Reports a skip and returns `None` if the server was built without TLS.
@@ -139,7 +139,7 @@ pub async fn tls() -> Option<Backend> {
 pub async fn quorum() -> Option<Backend> {
     let servers = Servers::start(3);
     let url = format!("redis+quorum://{}", hosts(&servers.urls()));
-    let backend = Backend::of(servers, async || Locker::connect(&url).await).await?;
+    let backend = Backend::of(servers, async || builder().connect(&url).await).await?;
     Some(Backend {
         is_quorum: true,
         ..backend
@@ -149,13 +149,13 @@ pub async fn quorum() -> Option<Backend> {
 pub async fn cluster() -> Option<Backend> {
     let cluster = CLUSTER.get(|| Some(Cluster::with(&without_node_failures())))?;
     let urls = cluster.urls();
-    Backend::of(cluster, async || Locker::cluster(&urls).await).await
+    Backend::of(cluster, async || builder().cluster(&urls).await).await
 }
 
 pub async fn cluster_resp2() -> Option<Backend> {
     let cluster = CLUSTER.get(|| Some(Cluster::with(&without_node_failures())))?;
     let url = format!("redis+cluster://{}?protocol=resp2", hosts(&cluster.urls()));
-    Backend::of(cluster, async || Locker::connect(&url).await).await
+    Backend::of(cluster, async || builder().connect(&url).await).await
 }
 
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
@@ -181,7 +181,7 @@ pub async fn cluster_tls() -> Option<Backend> {
 pub async fn sentinel() -> Option<Backend> {
     let set = SENTINELS.get(|| Some(Sentinels::with(&without_failovers())))?;
     let urls = set.urls();
-    let locker = async || Locker::sentinel(&urls, MASTER).await;
+    let locker = async || builder().sentinel(&urls, MASTER).await;
     Backend::of(set, locker).await
 }
 
@@ -189,7 +189,7 @@ pub async fn sentinel_resp2() -> Option<Backend> {
     let set = SENTINELS.get(|| Some(Sentinels::with(&without_failovers())))?;
     let urls = set.urls();
     let master = format!("redis://{MASTER}?protocol=resp2");
-    let locker = async || Locker::sentinel(&urls, &master).await;
+    let locker = async || builder().sentinel(&urls, &master).await;
     Backend::of(set, locker).await
 }
 
@@ -224,11 +224,14 @@ pub fn hosts(urls: &[String]) -> String {
     hosts.collect::<Vec<_>>().join(",")
 }
 
-/// Uses a long timeout, because handshakes are slow in a test build.
+/// Uses a long timeout, because a healthy server on a busy machine can miss the default.
+fn builder() -> Builder {
+    Locker::builder().command_timeout(DEADLINE)
+}
+
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
-fn trusting(root: &str) -> redlease::Builder {
-    let builder = Locker::builder().command_timeout(DEADLINE);
-    builder.root_certificates(root)
+fn trusting(root: &str) -> Builder {
+    builder().root_certificates(root)
 }
 
 /// Options for a cluster in which no case takes a node down.

@@ -103,27 +103,31 @@ pub async fn assert_leaves_queue(lock: &Lock, wait_and_give_up: impl AsyncFn()) 
     for _ in 0..3 {
         within(DEADLINE, "the queue is empty", until_none_waits(lock)).await;
         wait_and_give_up().await;
-        match timeout(Duration::from_secs(2), until_none_waits(lock)).await {
-            Ok(()) => return,
-            Err(_) => report_retry("a waiter was slow to leave the queue"),
+        let gave_up = Instant::now();
+        let empty_since = within(DEADLINE, "the queue is empty", until_none_waits(lock)).await;
+        if empty_since < gave_up + Duration::from_secs(2) {
+            return;
         }
+        report_retry("a waiter was slow to leave the queue");
     }
     panic!("a waiter that gives up should leave the queue");
 }
 
-async fn until_none_waits(lock: &Lock) {
+/// Waits until the queue stays empty, and returns when it was first seen to be empty.
+async fn until_none_waits(lock: &Lock) -> Instant {
     // A quorum also reports no waiters whenever the server with the queue is the last to reply.
-    let mut empty_in_a_row = 0;
-    while empty_in_a_row < 20 {
+    let mut empty_in_a_row = Vec::new();
+    while empty_in_a_row.len() < 20 {
         match lock.holders().await.unwrap().waiting {
-            0 => empty_in_a_row += 1,
+            0 => empty_in_a_row.push(Instant::now()),
             _ => {
-                empty_in_a_row = 0;
+                empty_in_a_row.clear();
                 // The in-memory store never yields, so the waiter could not run without this.
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         }
     }
+    empty_in_a_row[0]
 }
 
 /// Waits until every lease ends more than `span` after this call. If `span` is at least the TTL,

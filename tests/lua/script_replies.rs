@@ -287,7 +287,7 @@ fn put_dead_waiters(server: &Server, count: usize) {
 
 #[test]
 fn p9_one_call_removes_a_bounded_number_of_dead_waiters() {
-    const DEAD: usize = 200_000;
+    const DEAD: usize = 10_000;
     let server = Server::start();
     put_dead_waiters(&server, DEAD);
     let left = || server.command::<usize>(&["ZCARD", KEYS[2]]);

@@ -191,7 +191,7 @@ pub async fn workers_with_a_locker_and_a_permit_each_are_never_refused(b: Backen
 /// together. A worker is allowed to count twice if its release is slow or has to be sent again.
 async fn assert_workers_are_never_refused(lockers: &[&Locker]) {
     const ROUNDS: usize = 200;
-    /// How long an acquire waits for an earlier release: half of the default command timeout.
+    /// An acquire waits at least this long for an earlier release: half of the default timeout.
     const SLOW: Duration = Duration::from_millis(500);
     let handover = Duration::from_millis(10);
     let mut checked = 0;
