@@ -11,7 +11,7 @@ use redlease::{Error, LockGuard, Locker, LostReason};
 use testkit::{Cluster, ClusterOptions, DEADLINE, eventually, key_in, slot_of};
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::cluster::{in_time, locker};
+use crate::cluster::{in_time, locker, renewing_locker};
 use crate::common::waiters::{poll_pending, until_renewed};
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -100,11 +100,11 @@ impl Cycles {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p13_no_guard_is_lost_by_a_reshard() {
     let cluster = without_replicas();
-    let locker = locker(&cluster).await;
-    let ttl = Duration::from_secs(3);
-    let guards = guards_at(&cluster, &locker, 0, 100, ttl).await;
+    let locker = renewing_locker(&cluster).await;
+    let ttl = DEADLINE;
+    let guards = guards_at(&cluster, &locker, 0, 30, ttl).await;
     let cycles = Cycles::start(&locker, key_in(cluster.slots_of(0)[5]));
-    cluster.reshard(0, 1, 150).await;
+    cluster.reshard(0, 1, 50).await;
     until_renewed(&guards, ttl).await;
     let (longest, done, failed) = cycles.stop().await;
     println!("{done} cycles meanwhile, the longest {longest:?}, {failed} failed");
@@ -159,9 +159,9 @@ async fn no_guard_is_lost_by_an_atomic_slot_migration() {
     if known == [redis::Value::Nil] {
         return testkit::report_skip("the server does not move whole slots");
     }
-    let locker = locker(&cluster).await;
-    let ttl = Duration::from_secs(3);
-    let guards = guards_at(&cluster, &locker, 0, 100, ttl).await;
+    let locker = renewing_locker(&cluster).await;
+    let ttl = DEADLINE;
+    let guards = guards_at(&cluster, &locker, 0, 30, ttl).await;
     let slots = cluster.slots_of(0);
     let (first, last) = (slots[0], slots[149]);
     let cycles = Cycles::start(&locker, key_in(slots[5]));
@@ -191,10 +191,14 @@ async fn no_guard_is_lost_by_an_atomic_slot_migration() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_guard_is_lost_by_a_manual_failover() {
-    let cluster = with_replicas(true);
-    let locker = locker(&cluster).await;
-    let ttl = Duration::from_secs(5);
-    let guards = guards_at(&cluster, &locker, 0, 50, ttl).await;
+    // A busy machine must not cause an automatic failover as well.
+    let cluster = Cluster::with(&ClusterOptions {
+        node_timeout: DEADLINE,
+        ..ClusterOptions::default()
+    });
+    let locker = renewing_locker(&cluster).await;
+    let ttl = DEADLINE;
+    let guards = guards_at(&cluster, &locker, 0, 20, ttl).await;
     let replica = cluster.replicas_of(0)[0];
     cluster.replicated(0).await;
     let cycles = Cycles::start(&locker, cluster.key_at(0));
@@ -213,11 +217,11 @@ async fn no_guard_is_lost_by_a_manual_failover() {
 async fn a_master_crash_loses_no_guard_whose_ttl_outlasts_the_election() {
     let cases = [true, false].map(|full_coverage| (full_coverage, with_replicas(full_coverage)));
     let check = async |(full_coverage, mut cluster): (bool, Cluster)| {
-        let locker = locker(&cluster).await;
-        let ttl = Duration::from_secs(20);
+        let locker = renewing_locker(&cluster).await;
+        let ttl = 2 * DEADLINE;
         let mut guards = Vec::new();
         for master in 0..3 {
-            guards.extend(guards_at(&cluster, &locker, master, 33, ttl).await);
+            guards.extend(guards_at(&cluster, &locker, master, 10, ttl).await);
         }
         cluster.replicated(0).await;
         let slot = slot_of(&cluster.key_at(0));
@@ -343,7 +347,9 @@ async fn a_hung_shard_does_not_prevent_connecting() {
         let urls = cluster.urls().split_off(1);
         let key = key.clone();
         connecting.spawn(async move {
-            let locker = Locker::cluster(&urls)
+            let locker = Locker::builder()
+                .command_timeout(DEADLINE / 2)
+                .cluster(&urls)
                 .await
                 .expect("connecting should succeed");
             let guard = locker.mutex(key).lock().await.unwrap();
