@@ -235,7 +235,7 @@ fn trusting(root: &str) -> Builder {
 }
 
 /// Options for a cluster in which no case takes a node down.
-fn without_node_failures() -> ClusterOptions {
+pub fn without_node_failures() -> ClusterOptions {
     ClusterOptions {
         node_timeout: DEADLINE,
         ..ClusterOptions::three_masters()
@@ -243,7 +243,7 @@ fn without_node_failures() -> ClusterOptions {
 }
 
 /// Options for sentinels that do not mark a master as down just because the machine is busy.
-fn without_failovers() -> SentinelOptions {
+pub fn without_failovers() -> SentinelOptions {
     SentinelOptions {
         down_after: DEADLINE,
         ..SentinelOptions::default()

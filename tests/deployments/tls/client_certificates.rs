@@ -13,6 +13,8 @@ use testkit::{
     unique_key,
 };
 
+use crate::common::stores::without_failovers;
+
 /// The renewal interval.
 const EVERY: Duration = Duration::from_millis(50);
 
@@ -158,7 +160,7 @@ async fn the_client_certificate_is_sent_to_sentinels_and_their_master() {
     };
     let set = Sentinels::with(&SentinelOptions {
         launch,
-        ..SentinelOptions::default()
+        ..without_failovers()
     });
     let urls: Vec<_> = set.sentinels.iter().map(Server::tls_url).collect();
     let builder = Files::with(&authority.client()).builder(&authority);

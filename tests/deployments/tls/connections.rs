@@ -16,6 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::child::child_process;
+use crate::common::stores::without_node_failures;
 use crate::tls::trusting;
 
 fn kill_connections(server: &Server) {
@@ -119,9 +120,8 @@ async fn certificate_name_applies_to_servers_reached_by_ip_address() {
         return;
     };
     let cluster = Cluster::with(&ClusterOptions {
-        replicas: 0,
         launch,
-        ..ClusterOptions::default()
+        ..without_node_failures()
     });
     let urls: Vec<_> = cluster.nodes.iter().map(Server::tls_url).collect();
     let builder = trusting(&authority).certificate_name("redis.example");

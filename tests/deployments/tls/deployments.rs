@@ -8,6 +8,7 @@ use testkit::{
     Cluster, ClusterOptions, Launch, MASTER, SentinelOptions, Sentinels, Server, Tls, unique_key,
 };
 
+use crate::common::stores::{without_failovers, without_node_failures};
 use crate::tls::{ATTEMPTS, SOON, text, trusting, with_client};
 
 /// Asserts that connecting is refused promptly, with an error that mentions `why`.
@@ -26,9 +27,8 @@ async fn assert_refused(connect: impl AsyncFn() -> Result<Locker, Error>, why: &
 
 fn cluster(launch: Launch) -> Cluster {
     Cluster::with(&ClusterOptions {
-        replicas: 0,
         launch,
-        ..ClusterOptions::default()
+        ..without_node_failures()
     })
 }
 
@@ -39,7 +39,7 @@ fn nodes(cluster: &Cluster) -> Vec<String> {
 fn sentinels(launch: Launch) -> Sentinels {
     Sentinels::with(&SentinelOptions {
         launch,
-        ..SentinelOptions::default()
+        ..without_failovers()
     })
 }
 
