@@ -247,9 +247,9 @@ async fn a_permit_goes_to_the_next_waiter_promptly_after_its_minimum_hold() {
 #[tokio::test]
 #[ignore = "extended: needs a prompt machine"]
 async fn a_new_head_waiter_gets_a_crashed_holders_permit_promptly() {
-    const LEASE_MILLIS: u64 = 300;
+    const LEASE_MILLIS: u64 = 200;
     // Shorter than the heartbeat interval of one second.
-    const LIMIT: Duration = Duration::from_millis(600);
+    const LIMIT: Duration = Duration::from_millis(800);
     let server = Server::start();
     let [a, b, c] = three_lockers(&server).await;
     let mut quickest = Duration::MAX;

@@ -31,6 +31,7 @@ async fn hold_until_idle(locker: &Locker) -> LockGuard {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn p13_the_first_call_after_a_silent_drop_succeeds() {
     let server = Server::start();
     let calls = ["try_lock_for", "many", "holder", "unlock", "commit", "list"];

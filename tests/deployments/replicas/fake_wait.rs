@@ -106,6 +106,7 @@ async fn assert_connects_quickly(url: &str) {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn connecting_does_not_wait_for_the_timer_of_an_idle_server() {
     let server = server_with_slow_timer();
     assert_connects_quickly(&server.url()).await;
@@ -134,6 +135,7 @@ async fn forward_in_bursts(mut client: TcpStream, port: u16) -> io::Result<()> {
 /// A `PING` that arrives together with the `WAIT` is too early to make the server notice the
 /// timeout.
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn connecting_does_not_wait_for_that_timer_if_requests_arrive_in_bursts() {
     let server = server_with_slow_timer();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

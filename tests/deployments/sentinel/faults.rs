@@ -39,9 +39,15 @@ pub(crate) async fn lock_for(locker: &Locker, key: &str, ttl: Duration) -> LockG
 
 /// Waits until the guard is notified that its lease is lost.
 pub(crate) async fn until_lost(guard: &LockGuard) -> Instant {
-    let told = timeout(TTL, guard.lost().cancelled()).await;
-    told.expect("the guard's `lost` token should fire after the failover");
-    Instant::now()
+    // Read the clock in another task, because the caller's blocks while it queries the servers.
+    let lost = guard.lost();
+    let told = tokio::spawn(async move {
+        lost.cancelled().await;
+        Instant::now()
+    });
+    let told = timeout(TTL, told).await;
+    told.expect("the guard's `lost` token should fire after the failover")
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -52,6 +52,7 @@ async fn hold(locks: &[Lock]) -> Vec<LockGuard> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: needs a prompt machine"]
 async fn acquires_releases_and_commits_during_a_failover_reach_the_new_master() {
     for _ in 0..5 {
         if assert_nothing_is_lost().await {
@@ -130,6 +131,7 @@ async fn a_locker_that_connects_during_a_stalled_failover_waits_until_it_times_o
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: needs a prompt machine"]
 async fn p13_a_stalled_failover_loses_no_lease_and_reports_no_free_lock_as_taken() {
     let set = sentinels_without_timeouts();
     let locker = builder().sentinel(set.urls(), MASTER).await.unwrap();

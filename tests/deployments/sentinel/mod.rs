@@ -236,12 +236,7 @@ async fn fail_over(set: &mut Sentinels, fault: Option<fn(&mut Sentinels, usize)>
             None => set.failover_without(lost.key(), old).await,
         }
     };
-    let watch = async {
-        timeout(TTL, lost.lost().cancelled())
-            .await
-            .expect("the guard's `lost` token should fire after the failover");
-        Instant::now()
-    };
+    let watch = faults::until_lost(&lost);
     let (switch, told, acquired) = tokio::join!(switched, watch, async {
         loop {
             let guard = lock(unique_key()).lock().await.unwrap();
