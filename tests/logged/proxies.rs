@@ -231,6 +231,11 @@ async fn repeated_connection_resets_cause_backoff_and_a_warning() {
         server.command::<i64>(&["CLIENT", "KILL", "TYPE", "pubsub"]);
         sleep(BETWEEN_RESETS).await;
     }
+    // Each reset was sent over a new connection, so subtract those.
+    let (count, time) = (
+        connections_received(&server) - before - resets,
+        began.elapsed(),
+    );
     assert!(
         held.iter().all(|guard| !guard.is_lost()),
         "P13: every lease must survive the connection resets"
@@ -242,11 +247,6 @@ async fn repeated_connection_resets_cause_backoff_and_a_warning() {
             .unwrap();
         drop(guard);
     }
-    // Each reset was sent over a new connection, so subtract those.
-    let (count, time) = (
-        connections_received(&server) - before - resets,
-        began.elapsed(),
-    );
     // Each runtime may open six connections in quick succession, and then two per second. There are
     // two lockers with two runtimes each.
     let most = 4 * (6 + 2 * (time.as_secs() + 1));
