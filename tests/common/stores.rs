@@ -2,12 +2,14 @@
 
 use std::any::Any;
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use certificates::Authority;
 use parking_lot::Mutex;
 use redlease::{Builder, Error, InMemory, Lock, LockGuard, Locker, blocking};
 use testkit::{
     Cluster, ClusterOptions, DEADLINE, MASTER, SentinelOptions, Sentinels, Server, Servers,
+    unique_key,
 };
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 use testkit::{Launch, Tls};
@@ -60,6 +62,15 @@ impl Backend {
         } else {
             lock.try_lock().await.unwrap()
         }
+    }
+
+    /// Returns a TTL that is short enough to wait for, but leaves time for several requests. This
+    /// is a second, unless the machine is busy.
+    pub async fn short_ttl(&self) -> Duration {
+        let lock = self.lock(&self.one, &unique_key());
+        let began = Instant::now();
+        lock.lock().await.unwrap().unlock().await.unwrap();
+        Duration::from_secs((10 * began.elapsed()).as_secs().clamp(1, 5))
     }
 
     /// Runs a case for the blocking API on a thread without a runtime.

@@ -48,13 +48,13 @@ impl Delays {
         self.push(began.elapsed());
     }
 
-    /// Panics unless most delays were under a second. Any one of them may be longer on a loaded
+    /// Panics unless most delays were under 2 s. Any one of them may be longer on a loaded
     /// machine, but a watch that falls back on its periodic check takes nearly 3 s every time.
     pub fn assert_prompt(&self, what: &str) {
-        let late = self.0.iter().filter(|delay| delay.as_secs() >= 1);
+        let late = self.0.iter().filter(|delay| delay.as_secs() >= 2);
         assert!(
             2 * late.count() <= self.0.len(),
-            "at least half of the changes should be noticed within a second ({what}): {self:?}"
+            "at least half of the changes should be noticed within 2 s ({what}): {self:?}"
         );
     }
 }

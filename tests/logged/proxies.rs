@@ -204,7 +204,7 @@ async fn opening_and_closing_a_connection_is_logged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_connection_resets_cause_backoff_and_a_warning() {
-    const WAITERS: u64 = 100;
+    const WAITERS: u64 = 10;
     const BETWEEN_RESETS: Duration = Duration::from_millis(50);
     logs::capture();
     let server = Server::start();

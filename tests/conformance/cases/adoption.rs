@@ -117,17 +117,17 @@ pub async fn a_downgraded_writer_is_adopted_as_a_reader(b: Backend) {
 
 pub async fn unlock_after_keeps_the_lock_taken_until_the_delay_has_elapsed(b: Backend) {
     // Long enough not to have elapsed by the first check, even on a slow machine.
-    const LATER: Duration = Duration::from_secs(2);
+    let delay = b.short_ttl().await + Duration::from_secs(1);
     let check = async |lock: Lock| {
         let guard = lock.lock().await.unwrap();
         let begin = Instant::now();
-        guard.unlock_after(LATER).await.unwrap();
+        guard.unlock_after(delay).await.unwrap();
         let left = lock
             .holder()
             .await
             .unwrap()
             .expect("the lock should stay taken after `unlock_after`");
-        assert!(left.ttl.expect("the lock's key should have a TTL") <= LATER);
+        assert!(left.ttl.expect("the lock's key should have a TTL") <= delay);
         let next = match left.holds {
             Holds::Reader => b.other.writer(lock.key()),
             Holds::Writer => b.other.writer(lock.key()),
@@ -140,7 +140,7 @@ pub async fn unlock_after_keeps_the_lock_taken_until_the_delay_has_elapsed(b: Ba
             .await
             .expect("the lock should become free after the delay");
         assert!(
-            begin.elapsed() >= LATER,
+            begin.elapsed() >= delay,
             "the lock must not be free before the delay has elapsed"
         );
         assert!(

@@ -139,7 +139,7 @@ pub async fn a_leader_that_steps_down_queues_behind_other_candidates(b: Backend)
 }
 
 pub async fn a_term_lasts_while_it_is_renewed(b: Backend) {
-    let ttl = Duration::from_secs(1);
+    let ttl = b.short_ttl().await;
     let lock = b.lock(&b.one, &unique_key()).ttl(ttl).auto_renew(false);
     let campaign = lock.campaign();
     let term = elected(&campaign).await;

@@ -11,8 +11,6 @@ use crate::common::waiters::*;
 use crate::common::watching::DAY;
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
-/// Long enough for a loaded machine to get from the grant to the extension.
-const SHORT_TTL: Duration = Duration::from_secs(1);
 
 /// Returns the lock's remaining TTL in the store.
 async fn stored_ttl(lock: &Lock) -> Duration {
@@ -26,7 +24,8 @@ async fn stored_ttl(lock: &Lock) -> Duration {
 
 pub async fn an_extended_lease_outlasts_its_ttl_without_renewal(b: Backend) {
     let key = unique_key();
-    let lock = b.lock(&b.one, &key).ttl(SHORT_TTL).auto_renew(false);
+    let ttl = b.short_ttl().await;
+    let lock = b.lock(&b.one, &key).ttl(ttl).auto_renew(false);
     let guard = lock.lock().await.unwrap();
     guard.extend(HOUR).await.unwrap();
     let remaining = guard.remaining();
@@ -39,7 +38,7 @@ pub async fn an_extended_lease_outlasts_its_ttl_without_renewal(b: Backend) {
         "the lease should last about an hour, but has {remaining:?} left"
     );
 
-    sleep(SHORT_TTL + SHORT_TTL / 10).await;
+    sleep(ttl + ttl / 10).await;
     assert!(!guard.is_lost());
     let rival = b.lock(&b.other, &key);
     assert!(rival.try_lock().await.unwrap().is_none());
@@ -79,8 +78,9 @@ pub async fn the_next_local_holder_does_not_inherit_an_extension(b: Backend) {
 
 pub async fn max_hold_ends_an_extended_lease_and_its_key(b: Backend) {
     let key = unique_key();
-    let lock = b.lock(&b.one, &key).ttl(SHORT_TTL).auto_renew(false);
-    let guard = lock.max_hold(SHORT_TTL * 3 / 2).lock().await.unwrap();
+    let ttl = b.short_ttl().await;
+    let lock = b.lock(&b.one, &key).ttl(ttl).auto_renew(false);
+    let guard = lock.max_hold(ttl * 3 / 2).lock().await.unwrap();
     guard.extend(HOUR).await.unwrap();
     within(
         DEADLINE,

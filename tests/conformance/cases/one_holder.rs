@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use redlease::{Error, LostReason};
-use testkit::{DEADLINE, eventually, unique_key};
+use testkit::{DEADLINE, eventually, rounds, unique_key};
 use tokio::time::timeout;
 
 use crate::common::short_waits::retry_if_unavailable;
@@ -86,7 +86,7 @@ pub async fn waiters_exclude_each_other(b: Backend) {
         let lock = b.lock(if number % 2 == 0 { &b.one } else { &b.other }, &key);
         let inside = Arc::clone(&inside);
         tasks.push(tokio::spawn(async move {
-            for _ in 0..5 {
+            for _ in rounds(5) {
                 let _guard = lock.lock().await.unwrap();
                 assert_eq!(
                     inside.fetch_add(1, Ordering::SeqCst),
