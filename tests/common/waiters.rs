@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use redlease::{Lock, LockGuard, Locker};
+use redlease::{Error, Lock, LockGuard, Locker, LostReason};
 use testkit::{DEADLINE, Server, eventually, report_retry, unique_key, until_all_released};
 use tokio::task::{JoinHandle, coop, yield_now};
 use tokio::time::timeout;
@@ -146,6 +146,15 @@ pub async fn until_renewed<'a>(guards: impl IntoIterator<Item = &'a LockGuard>, 
 /// Waits until the guard's `lost()` token fires.
 pub async fn until_lost(guard: &LockGuard) {
     within(DEADLINE, "the lost token fires", guard.lost().cancelled()).await;
+}
+
+/// Unlocks a guard, and accepts that it has expired. A grant from the queue lasts at most 3 s,
+/// whatever the TTL, and a runtime with many tasks on a busy machine can take longer than that.
+pub async fn unlock_or_expire(guard: LockGuard) {
+    match guard.unlock().await {
+        Err(Error::Lost(lost)) => assert_eq!(lost.reason(), LostReason::Expired),
+        released => released.unwrap(),
+    }
 }
 
 /// Returns the number of scripts that the server has run.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use redlease::{Error, Locker, LostReason};
+use redlease::Locker;
 use testkit::*;
 use tokio::time::sleep;
 
@@ -269,11 +269,7 @@ async fn wake_up_hints_do_not_cause_a_false_no_pushes_warning() {
             let permit = permit.clone();
             tasks.push(tokio::spawn(async move {
                 for _ in rounds(ROUNDS) {
-                    match permit.lock().await.unwrap().unlock().await {
-                        // A grant lasts at most 3 s, whatever the TTL, and this runtime can stall.
-                        Err(Error::Lost(lost)) => assert_eq!(lost.reason(), LostReason::Expired),
-                        released => released.unwrap(),
-                    }
+                    unlock_or_expire(permit.lock().await.unwrap()).await;
                 }
             }));
         }

@@ -35,10 +35,11 @@ enum Store {
 
 impl Store {
     async fn locker(&self) -> Locker {
+        let builder = Locker::builder().command_timeout(DEADLINE);
         let locker = match self {
-            Self::One(server) => Locker::connect(server.url()).await,
-            Self::Cluster(cluster) => Locker::cluster(cluster.urls()).await,
-            Self::Quorum(servers) => Locker::quorum(servers.urls()).await,
+            Self::One(server) => builder.connect(server.url()).await,
+            Self::Cluster(cluster) => builder.cluster(cluster.urls()).await,
+            Self::Quorum(servers) => builder.quorum(servers.urls()).await,
         };
         locker.unwrap()
     }

@@ -58,6 +58,8 @@ async fn giving_up_in_the_local_queue_sends_no_request() {
     let lock = connect(&server).await.permit(&key, LIMIT).ttl(TTL);
     let contenders: Vec<_> = (0..LIMIT).map(|_| wait_for(&lock)).collect();
     until_queued(&server, &key, LIMIT).await;
+    // Until a contender has read its reply, each try asks whether Redis is up. This reply comes later.
+    lock.holders().await.unwrap();
     let before = scripts(&server);
     let mut tasks = JoinSet::new();
     for number in 0..300 {

@@ -332,7 +332,7 @@ async fn a_writer_is_not_starved_by_64_busy_readers() {
                     let guard = lock.lock().await.unwrap();
                     entered.fetch_add(1, Ordering::SeqCst);
                     tokio::time::sleep(HOLD).await;
-                    guard.unlock().await.unwrap();
+                    unlock_or_expire(guard).await;
                 }
             })
         })
@@ -342,7 +342,7 @@ async fn a_writer_is_not_starved_by_64_busy_readers() {
         || entered.load(Ordering::SeqCst) > 2 * READERS,
     )
     .await;
-    for _ in 0..5 {
+    for _ in rounds(5) {
         let (began, writer) = (Instant::now(), wait_for(&lockers[0].writer(&key)));
         let queue = format!("{{{key}}}:lock-queue");
         eventually("the writer is queued or has the lock", || {
@@ -358,7 +358,7 @@ async fn a_writer_is_not_starved_by_64_busy_readers() {
             passed <= READERS,
             "at most {READERS} readers may enter ahead of the queued writer, but {passed} did"
         );
-        guard.unlock().await.unwrap();
+        unlock_or_expire(guard).await;
     }
     for reader in readers {
         reader.abort();
