@@ -6,6 +6,7 @@ use redlease::Locker;
 use testkit::*;
 
 use crate::common::logs;
+use crate::common::stores::without_failovers;
 use crate::common::waiters::until_renewed;
 
 #[tokio::test]
@@ -30,8 +31,7 @@ async fn p1_a_failover_is_noticed_through_a_sentinel_that_is_too_slow_for_a_roun
     let set = Sentinels::with(&SentinelOptions {
         replicas: 1,
         sentinels: 1,
-        down_after: DEADLINE,
-        ..SentinelOptions::default()
+        ..without_failovers()
     });
     let link = Proxy::in_front_of(set.sentinels[0].port);
     let _locker = Locker::sentinel([link.url()], MASTER).await.unwrap();

@@ -73,6 +73,10 @@ impl Race {
 
     /// Runs `call` with the index of each host. Their quorums must have connected, which measures
     /// the usual reply times.
+    #[expect(
+        clippy::future_not_send,
+        reason = "a race runs on the test's only thread"
+    )]
     pub(crate) async fn run<T>(
         &self,
         quorums: impl Iterator<Item = &dyn Backend>,

@@ -13,6 +13,7 @@ use std::time::Duration;
 use redlease::{Builder, Lock, LockGuard, Locker};
 use testkit::*;
 
+use crate::common::stores::{without_failovers, without_node_failures};
 use crate::common::waiters::until_renewed;
 
 const TTL: Duration = Duration::from_secs(60);
@@ -77,20 +78,11 @@ impl Links {
     }
 }
 
-/// Starts a cluster that does not mark a node as down just because the machine is busy.
-fn cluster(options: ClusterOptions) -> Cluster {
-    Cluster::with(&ClusterOptions {
-        node_timeout: DEADLINE,
-        ..options
-    })
-}
-
 /// Starts a master with one replica, which only fails over when it is told to.
 fn sentinels() -> Sentinels {
     Sentinels::with(&SentinelOptions {
         replicas: 1,
         sentinels: 1,
-        down_after: DEADLINE,
-        ..SentinelOptions::default()
+        ..without_failovers()
     })
 }

@@ -59,9 +59,10 @@ async fn p1_a_patient_reply_is_discarded_once_sentinel_names_another_master() {
 
 #[tokio::test]
 async fn p1_a_patient_reply_is_discarded_once_the_slot_map_names_another_master() {
-    let cluster = cluster(ClusterOptions {
+    let cluster = Cluster::with(&ClusterOptions {
         masters: 1,
-        ..ClusterOptions::default()
+        replicas: 1,
+        ..without_node_failures()
     });
     let old = cluster.master_of("k");
     // The address map does not apply to a seed, so give the seed an address of its own.

@@ -37,7 +37,7 @@ async fn p13_a_slow_quorum_renews_with_one_server_frozen() {
 
 #[tokio::test]
 async fn p13_a_frozen_shard_does_not_block_the_renewals_of_a_slow_one() {
-    let cluster = cluster(ClusterOptions::three_masters());
+    let cluster = Cluster::with(&without_node_failures());
     let links = Links::to(&cluster.nodes);
     let builder = links.route(scaled_down());
     let locker = builder.cluster(cluster.urls()).await.unwrap();
@@ -135,7 +135,7 @@ async fn assert_survives(name: &str, links: &Links, locker: Result<Locker, Error
 #[ignore = "extended: long real-time wait"]
 async fn p13_leases_with_default_options_survive_slow_replies_on_each_deployment() {
     let (server, servers, set) = ([Server::start()], Servers::start(3), Replicated::start(1));
-    let (sentinels, cluster) = (sentinels(), cluster(ClusterOptions::three_masters()));
+    let (sentinels, cluster) = (sentinels(), Cluster::with(&without_node_failures()));
     let builder = || Locker::builder().flush_timeout(Duration::ZERO);
     tokio::join!(
         async {
