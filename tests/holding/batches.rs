@@ -52,6 +52,14 @@ async fn release(guards: Vec<LockGuard>) {
     }
 }
 
+/// Asserts that cancelled acquires have left no key. `close` only waits 100 ms for the releases that
+/// were sent behind them, so this first waits for a later reply on the same connection.
+async fn close_and_assert_no_keys(locker: &Locker, server: &Server) {
+    locker.mutex(unique_key()).holder().await.unwrap();
+    locker.close(DEADLINE).await.unwrap();
+    eventually("every lock key is deleted", || lock_keys(server) == 0).await;
+}
+
 fn is_held(server: &Server, lock: &Lock) -> bool {
     server.exists(lock.key())
 }
@@ -315,8 +323,7 @@ async fn p10_acquires_cancelled_before_their_batch_is_sent_are_left_out() {
     let mut acquires: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
     acquires.iter_mut().for_each(poll_pending);
     drop(acquires);
-    locker.close(DEADLINE).await.unwrap();
-    assert_eq!(lock_keys(&server), 0);
+    close_and_assert_no_keys(&locker, &server).await;
     // Only the acquires that did not wait for a batch have set their key and their counter.
     assert!(server.calls("set") - before <= 4);
 }
@@ -337,9 +344,7 @@ async fn p10_acquires_cancelled_while_their_batch_is_in_flight_leave_no_key() {
         server.thaw();
         eventually("every lock key is deleted", || lock_keys(&server) == 0).await;
     }
-    // Any late request will have arrived by now.
-    locker.close(DEADLINE).await.unwrap();
-    assert_eq!(lock_keys(&server), 0);
+    close_and_assert_no_keys(&locker, &server).await;
 }
 
 /// A guard only needs the votes of a majority, so the acquire may still be in flight to the last
@@ -369,7 +374,7 @@ async fn p10_no_release_overtakes_the_acquire_of_a_slow_server_of_a_quorum() {
     }
     locker.close(DEADLINE).await.unwrap();
     for server in &servers.0 {
-        assert_eq!(lock_keys(server), 0);
+        eventually("every lock key is deleted", || lock_keys(server) == 0).await;
         assert!(scripts(server) < requests * 3 / 4, "{}", scripts(server));
     }
 }
