@@ -100,6 +100,7 @@ static PANICS: Mutex<Vec<&str>> = Mutex::new(Vec::new());
 
 /// Whether a call is stuck in its span, or `None` if no call has been stuck yet.
 static STUCK: Mutex<Option<bool>> = Mutex::new(None);
+static UNSTUCK: Condvar = Condvar::new();
 
 /// Panics if the span's key starts with the name of the current step.
 fn on_span_step(step: &'static str, id: &Id) {
@@ -107,7 +108,7 @@ fn on_span_step(step: &'static str, id: &Id) {
     if key.starts_with("stuck") {
         let mut stuck = STUCK.lock();
         *stuck = stuck.or(Some(true));
-        RESUME.wait_while_for(&mut stuck, |stuck| *stuck == Some(true), DEADLINE);
+        UNSTUCK.wait_while_for(&mut stuck, |stuck| *stuck == Some(true), DEADLINE);
     }
     if key.starts_with(step) {
         PANICS.lock().push(step);
@@ -214,7 +215,7 @@ async fn p4_a_subscriber_that_stalls_in_a_span_blocks_only_that_call() {
         "the subscriber should still be stalled in the span"
     );
     *STUCK.lock() = Some(false);
-    RESUME.notify_all();
+    UNSTUCK.notify_all();
     drop(done(stuck).await);
 }
 
