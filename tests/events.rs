@@ -202,7 +202,12 @@ async fn p4_a_subscriber_that_stalls_in_a_span_blocks_only_that_call() {
     let server = Server::start();
     let locker = connect(&server).await;
     let guard = hold(&locker, &key("quiet"), LEASE).await;
-    let stuck = wait_for(&locker.mutex(key("stuck")));
+    // A stalled worker thread could stop the runtime's timers, and with them this test.
+    let (lock, runtime) = (
+        locker.mutex(key("stuck")),
+        tokio::runtime::Handle::current(),
+    );
+    let stuck = tokio::task::spawn_blocking(move || runtime.block_on(lock.lock()).unwrap());
     eventually("the subscriber has stalled in the call's span", || {
         STUCK.lock().is_some()
     })
