@@ -137,13 +137,13 @@ async fn p4_a_theft_cancels_the_token_of_a_renewed_guard() {
         let guard = lock.clone().lock().await.unwrap();
         guard.renew().await.unwrap();
         expect_loss(&server, guard, theft).await;
-        let lock = lock.renew_every(Duration::from_millis(300));
+        let lock = lock.ttl(DEADLINE).renew_every(DEADLINE / 100);
         let guard = match theft {
             Theft::Del | Theft::Flush => lock.lock().await.unwrap(),
             Theft::Steal | Theft::Hash => continue,
         };
         // This time, wait for the watchdog to renew the lease.
-        until_renewed([&guard], TTL).await;
+        until_renewed([&guard], DEADLINE).await;
         expect_loss(&server, guard, theft).await;
     }
 }
