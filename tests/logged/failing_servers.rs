@@ -209,7 +209,7 @@ async fn a_server_that_is_down_at_the_start_is_reported_once() {
     Workload::ShortLocks
         .run_during(&[], &locker, recovery)
         .await;
-    assert_eq!(logs::count(&server, "WARN"), 1);
+    assert_eq!(logs::count(&server, AT_STARTUP), 1);
 }
 
 #[tokio::test]

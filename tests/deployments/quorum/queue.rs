@@ -398,7 +398,7 @@ async fn p11_contenders_with_different_queue_servers_acquire_while_a_server_is_d
     for locker in lockers {
         let lock = locker.mutex(&key).ttl(Duration::from_secs(60));
         racers.push(tokio::spawn(async move {
-            for _ in 0..10 {
+            for _ in testkit::rounds(10) {
                 let guard = lock.lock().await.unwrap();
                 tokio::task::yield_now().await;
                 guard.unlock().await.unwrap();
