@@ -4,6 +4,7 @@ use tokio::runtime::Handle;
 
 use super::*;
 use crate::backend::{Grant, PushListener};
+use crate::util::clock::Moment;
 
 const SLOW_LINK: Duration = Duration::from_millis(800);
 
@@ -16,8 +17,10 @@ impl PushListener for DelayedGrants {
 
     fn pushes_missed(&self, _connection: Option<u64>) {}
 
-    fn granted(&self, grant: Grant) {
+    fn granted(&self, mut grant: Grant) {
         let (table, delay) = (Arc::clone(&self.0), self.1);
+        // This store stamps a heartbeat when it arrives, rather than when it was sent.
+        grant.stamp = Moment::from_nanos(grant.stamp.nanos() - delay.as_nanos() as u64);
         tokio::spawn(async move {
             sleep(delay).await;
             table.granted(grant);

@@ -1,7 +1,7 @@
 //! Patient renewals on connections that are broken, closed or dead.
 
 use futures_util::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::*;
 use crate::common::waiters::{tracked, within};
@@ -39,26 +39,35 @@ async fn the_patient_renewals_of_many_locks_need_no_connections_of_their_own() {
 #[tokio::test]
 async fn p5_a_patient_renewal_is_not_resent_for_a_released_lock() {
     let server = Server::start();
-    let link = Proxy::in_front_of(server.port);
+    let withholding = Proxy::in_front_of(server.port);
+    let link = Proxy::in_front_of(withholding.port());
     let url = link.url() + "?protocol=resp2";
     let locker = scaled_down().connect(url).await.unwrap();
-    // Load the script of a release. Readers use one script for single and shared renewals.
-    hold(locker.reader("k")).await.unlock().await.unwrap();
-    let (released, kept) = tokio::join!(hold(locker.reader("k")), hold(locker.reader("k")));
-    withhold_replies(&link, &server, 1, || ()).await;
+    // The readers usually share a request, whereas the mutex has its own.
+    let locks = [locker.mutex("m"), locker.reader("k"), locker.reader("k")];
+    for lock in locks.clone() {
+        // Load the scripts for releasing.
+        hold(lock).await.unlock().await.unwrap();
+    }
+    let mut released = join_all(locks.map(hold)).await;
+    let kept = released.pop().unwrap();
+    withhold_replies(&withholding, &server, 2, || ()).await;
 
-    let value = released.value().to_owned();
+    let values = Vec::from_iter(released.iter().map(|guard| guard.value().to_owned()));
     drop(released);
     // The proxy records the requests that it refuses.
     let recording = Proxy::in_front_of(server.port);
     recording.answer("EVAL", "LOADING Redis is loading the dataset in memory");
     recording.set(Mode::Pass, Mode::Delay(ROUND_TRIP));
     link.redirect_to(recording.port());
-    link.refuse();
-    link.pass();
+    link.cut();
     let is_resent = || recording.refused(kept.value()) > 0;
     eventually("the other lock's renewal is resent", is_resent).await;
-    assert_eq!(recording.refused(&value), 0);
+    // The proxy records a request when it is its turn to be answered.
+    sleep(ROUND_TRIP).await;
+    for value in values {
+        assert_eq!(recording.refused(&value), 0, "{value}");
+    }
 }
 
 /// The leases that a connection was tracking are only checked again once it is closed.

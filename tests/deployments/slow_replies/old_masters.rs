@@ -35,7 +35,9 @@ async fn assert_replies_are_discarded(
     withhold_replies(&withholding, &servers[old], 2, delete).await;
     // A failover only abandons the current connection, so have that replaced first.
     links.proxies[old].redirect_to(refusing.port());
-    let is_asked = |link: &Proxy| link.refused(confirmed.key()) > 0;
+    // Wait for both leases, so that neither has an ordinary request to the old master in flight.
+    let keys = [confirmed.key(), denied.key()];
+    let is_asked = |link: &Proxy| keys.iter().all(|key| link.refused(key) > 0);
     eventually("the connection is replaced", || is_asked(&refusing)).await;
     failover(&refusing).await;
     eventually("the new master is asked", || is_asked(&links.proxies[new])).await;

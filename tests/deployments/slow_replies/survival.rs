@@ -43,7 +43,7 @@ async fn p13_a_frozen_shard_does_not_block_the_renewals_of_a_slow_one() {
     let locker = builder.cluster(cluster.urls()).await.unwrap();
     let locks = [0, 1].map(|shard| locker.mutex(cluster.key_at(shard)));
     let guards = join_all(locks.map(hold)).await;
-    links.slow_down(ROUND_TRIP);
+    links.slow_down(2 * ROUND_TRIP);
     links.proxies[0].hold();
     until_renewed([&guards[1]], TTL).await;
 }
