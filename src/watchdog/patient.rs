@@ -3,6 +3,7 @@
 //! The watchdog's ordinary requests have short timeouts, so that a dead connection is replaced in
 //! time. The store may merely be slow, though. If a request times out while a renewal is due, the
 //! watchdog therefore also sends a *patient renewal*, whose reply it awaits for much longer.
+//! Until an ordinary renewal succeeds, other failures then have the same effect.
 //!
 //! # Invariants
 //!
