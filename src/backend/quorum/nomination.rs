@@ -280,12 +280,16 @@ impl Quorum {
             }
             return Ok(reply);
         }
+        let fault = self.no_majority(&faults);
         // After this outage, each process settles on whichever server it reaches first. Long pauses
-        // would keep the processes in different queues.
-        for server in &self.servers {
-            server.shorten_queue_pause();
+        // would keep the processes in different queues. They are still needed if servers are
+        // silent, because each attempt to use one of those delays the waiter.
+        if !fault.is_timeout() {
+            for server in &self.servers {
+                server.shorten_queue_pause();
+            }
         }
-        Err(self.no_majority(&faults))
+        Err(fault)
     }
 
     /// Asks for the missing votes, in up to [`MAX_ROUNDS`] rounds (step 3).
