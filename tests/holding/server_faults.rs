@@ -205,12 +205,13 @@ async fn p13_a_loading_server_is_waited_for() {
     if !Server::start().has_parameter("key-load-delay") {
         return report_skip("the server cannot be made to load slowly");
     }
-    // While loading, the server replies after every 2 MB that it reads.
-    let slow = ["--key-load-delay", "100", "--rdbcompression", "no"];
+    // While loading, the server replies after every 2 MB that it reads. There are few keys,
+    // because each delay takes several milliseconds longer on a busy machine.
+    let slow = ["--key-load-delay", "15000", "--rdbcompression", "no"];
     let mut server = Server::with(&[&["--appendonly", "yes"], &slow[..]].concat());
     let locker = locker_with_short_timeout(&server).await;
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
-    let script = "for i = 1, 10000 do redis.call('SET', 'k' .. i, string.rep('x', 1024)) end";
+    let script = "for i = 1, 100 do redis.call('SET', 'k' .. i, string.rep('x', 102400)) end";
     server.command::<()>(&["EVAL", script, "0"]);
     server.command::<()>(&["BGREWRITEAOF"]);
     eventually("the AOF rewrite has finished", || {
