@@ -233,6 +233,7 @@ impl Faulty {
             self.state.lock().log.push(name);
             call
         };
+        let timed_out = || Fault::no_reply(&self.server(), "no answer in time");
         match fault {
             None | Some(InjectedFault::RunLate) => arrive().await,
             Some(InjectedFault::Fail) => Err(temporary_fault()),
@@ -267,13 +268,13 @@ impl Faulty {
                 let reply = arrive().await;
                 tokio::time::sleep(time.min(timeout)).await;
                 if time > timeout {
-                    return Err(Fault::no_reply(&self.server(), "no answer in time"));
+                    return Err(timed_out());
                 }
                 reply
             }
             Some(InjectedFault::Freeze) => {
                 let thawed = tokio::time::timeout(timeout, self.fault_changed.notified());
-                thawed.await.map_err(|_| temporary_fault())?;
+                thawed.await.map_err(|_| timed_out())?;
                 arrive().await
             }
             Some(InjectedFault::ReportNotOurs) => not_ours.ok_or_else(temporary_fault),

@@ -222,3 +222,29 @@ async fn the_queue_moves_back_soon_if_the_first_member_is_the_last_to_return_fro
     f.heartbeat(&f.claim("c")).await.unwrap();
     assert_eq!(f.stores[0].calls("enqueue"), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn p11_members_that_stay_silent_after_an_outage_do_not_keep_delaying_heartbeats() {
+    const SECOND: Duration = Duration::from_secs(1);
+    let f = Fixture::new(5);
+    for store in &f.stores {
+        store.always(Some(InjectedFault::Freeze));
+    }
+    for _ in 0..20 {
+        f.heartbeat(&f.claim("a")).await.unwrap_err();
+    }
+    for member in 2..5 {
+        f.stores[member].clear();
+        // If the lock were free, the waiters would ask every member for its vote.
+        f.taken_at(member, "other").await;
+    }
+    f.heartbeat(&f.claim("b")).await.unwrap();
+
+    let sent_to_silent = || f.stores[0].acquires() + f.stores[1].acquires();
+    let before = sent_to_silent();
+    for value in ["c", "d", "e"] {
+        tokio::time::sleep(SECOND).await;
+        f.heartbeat(&f.claim(value)).await.unwrap();
+    }
+    assert_eq!(sent_to_silent(), before);
+}
