@@ -280,16 +280,10 @@ impl Quorum {
             }
             return Ok(reply);
         }
-        let fault = self.no_majority(&faults);
-        // After this outage, each process settles on whichever server it reaches first. Long pauses
-        // would keep the processes in different queues. They are still needed if servers are
-        // silent, because each attempt to use one of those delays the waiter.
-        if !fault.is_timeout() {
-            for server in &self.servers {
-                server.shorten_queue_pause();
-            }
+        for server in &self.servers {
+            server.on_outage();
         }
-        Err(fault)
+        Err(self.no_majority(&faults))
     }
 
     /// Asks for the missing votes, in up to [`MAX_ROUNDS`] rounds (step 3).

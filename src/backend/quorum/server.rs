@@ -60,6 +60,8 @@ struct QueueHealth {
     failed_at: Option<Instant>,
     /// Until this time, the queue is only used as a last resort.
     paused_until: Option<Instant>,
+    /// Whether a majority has failed since the server last replied to any request.
+    was_in_outage: bool,
 }
 
 impl QuorumServer {
@@ -138,12 +140,21 @@ impl QuorumServer {
         health.paused_until = Some(now + health.pause);
     }
 
-    /// Limits the queue's current pause, and the next one, to [`FIRST_QUEUE_PAUSE`].
-    pub(super) fn shorten_queue_pause(&self) {
+    /// Called when a heartbeat has failed on a majority. The queue resumes as soon as the server
+    /// replies to any request.
+    ///
+    /// After an outage, each process settles on whichever server it reaches first, and long pauses
+    /// would keep the processes in different queues. A server that stays silent keeps its pause,
+    /// because each attempt to use it delays a waiter.
+    pub(super) fn on_outage(&self) {
+        self.queue_health.lock().was_in_outage = true;
+    }
+
+    fn resume_queue_after_outage(&self) {
         let mut health = self.queue_health.lock();
-        let latest = Instant::now() + FIRST_QUEUE_PAUSE;
-        health.pause = Duration::ZERO;
-        health.paused_until = health.paused_until.map(|until| until.min(latest));
+        if health.was_in_outage {
+            *health = QueueHealth::default();
+        }
     }
 
     /// Runs a request, [records](Self::record) its outcome, and measures its reply time.
@@ -169,6 +180,7 @@ impl QuorumServer {
     pub(super) fn record<T>(&self, access: Access, reply: Result<T, Fault>) -> Result<T, Fault> {
         let report = match &reply {
             Ok(_) => {
+                self.resume_queue_after_outage();
                 if let Some(check) = Arc::clone(&self.backend).due_risk_check() {
                     self.spawn(check);
                 }

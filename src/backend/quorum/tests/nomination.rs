@@ -207,20 +207,24 @@ async fn p13_a_heartbeat_fails_after_asking_a_majority_once_each() {
 #[tokio::test(start_paused = true)]
 async fn the_queue_moves_back_soon_if_the_first_member_is_the_last_to_return_from_an_outage() {
     const SECOND: Duration = Duration::from_secs(1);
-    let f = Fixture::new(3);
-    for store in &f.stores {
-        store.always(Some(InjectedFault::Fail));
+    for fault in [InjectedFault::Fail, InjectedFault::Freeze] {
+        let f = Fixture::new(3);
+        for store in &f.stores {
+            store.always(Some(fault));
+        }
+        for _ in 0..40 {
+            tokio::time::sleep(SECOND).await;
+            f.heartbeat(&f.claim("a")).await.unwrap_err();
+        }
+        f.stores[1..].iter().for_each(|store| store.clear());
+        f.heartbeat(&f.claim("b")).await.unwrap();
+        f.stores[0].clear();
+        for value in ["c", "d", "e"] {
+            tokio::time::sleep(SECOND).await;
+            f.heartbeat(&f.claim(value)).await.unwrap();
+        }
+        assert_ne!(f.stores[0].calls("enqueue"), 0, "{fault:?}");
     }
-    for _ in 0..40 {
-        tokio::time::sleep(SECOND).await;
-        f.heartbeat(&f.claim("a")).await.unwrap_err();
-    }
-    f.stores[1..].iter().for_each(|store| store.clear());
-    f.heartbeat(&f.claim("b")).await.unwrap();
-    f.stores[0].clear();
-    tokio::time::sleep(SECOND).await;
-    f.heartbeat(&f.claim("c")).await.unwrap();
-    assert_eq!(f.stores[0].calls("enqueue"), 1);
 }
 
 #[tokio::test(start_paused = true)]
