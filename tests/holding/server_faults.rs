@@ -202,16 +202,21 @@ async fn p13_a_dead_server_is_reported_as_unavailable_not_taken() {
 
 #[tokio::test]
 async fn p13_a_loading_server_is_waited_for() {
-    if !Server::start().has_parameter("key-load-delay") {
+    if !Server::start().has_parameter("loading-process-events-interval-bytes") {
         return report_skip("the server cannot be made to load slowly");
     }
-    // While loading, the server replies after every 2 MB that it reads. There are few keys,
-    // because each delay takes several milliseconds longer on a busy machine.
-    let slow = ["--key-load-delay", "15000", "--rdbcompression", "no"];
-    let mut server = Server::with(&[&["--appendonly", "yes"], &slow[..]].concat());
+    // The server replies after every key, so that we can reconnect before it has finished loading.
+    // There are few keys, because each delay takes several milliseconds longer on a busy machine.
+    let options = [
+        ["--appendonly", "yes"],
+        ["--rdbcompression", "no"],
+        ["--key-load-delay", "15000"],
+        ["--loading-process-events-interval-bytes", "1024"],
+    ];
+    let mut server = Server::with(options.as_flattened());
     let locker = locker_with_short_timeout(&server).await;
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
-    let script = "for i = 1, 100 do redis.call('SET', 'k' .. i, string.rep('x', 102400)) end";
+    let script = "for i = 1, 100 do redis.call('SET', 'k' .. i, string.rep('x', 1024)) end";
     server.command::<()>(&["EVAL", script, "0"]);
     server.command::<()>(&["BGREWRITEAOF"]);
     eventually("the AOF rewrite has finished", || {

@@ -40,7 +40,7 @@ async fn p13_a_frozen_shard_does_not_block_the_renewals_of_a_slow_one() {
     let cluster = Cluster::with(&without_node_failures());
     let links = Links::to(&cluster.nodes);
     let builder = links.route(scaled_down());
-    let locker = builder.cluster(cluster.urls()).await.unwrap();
+    let locker = builder.cluster(links.urls()).await.unwrap();
     let locks = [0, 1].map(|shard| locker.mutex(cluster.key_at(shard)));
     let guards = join_all(locks.map(hold)).await;
     links.slow_down(2 * ROUND_TRIP);
