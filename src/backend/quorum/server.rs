@@ -60,7 +60,7 @@ struct QueueHealth {
     failed_at: Option<Instant>,
     /// Until this time, the queue is only used as a last resort.
     paused_until: Option<Instant>,
-    /// Whether a majority has failed since the server last replied to any request.
+    /// Whether a heartbeat has failed on a majority since this server's last recorded success.
     was_in_outage: bool,
 }
 
@@ -140,8 +140,8 @@ impl QuorumServer {
         health.paused_until = Some(now + health.pause);
     }
 
-    /// Called when a heartbeat has failed on a majority. The queue resumes as soon as the server
-    /// replies to any request.
+    /// Called when a heartbeat has failed on a majority. The queue resumes at the server's next
+    /// [recorded](Self::record) success, whatever the request.
     ///
     /// After an outage, each process settles on whichever server it reaches first, and long pauses
     /// would keep the processes in different queues. A server that stays silent keeps its pause,
@@ -172,7 +172,8 @@ impl QuorumServer {
     }
 
     /// Records the outcome of a request in the server's health, and returns it. A failure would
-    /// otherwise go unnoticed as long as the other servers form a majority.
+    /// otherwise go unnoticed as long as the other servers form a majority. A success also resumes
+    /// the queue after an [outage](Self::on_outage).
     ///
     /// Events are logged from a separate task, because a request may be polled while a mutex is
     /// held (S1). If the `tracing` subscriber blocked here, the watchdog's thread could get stuck
