@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key, until_released};
 use tokio::sync::SemaphorePermit;
@@ -111,7 +112,10 @@ async fn p13_one_try_wins_while_a_server_is_down() {
 #[tokio::test]
 async fn p13_one_try_wins_while_a_server_is_silent() {
     let (_descriptors, servers) = start(3).await;
-    let hosts = hosts(&servers).await;
+    // After a stall, a call may wait for the silent server until its request times out. That has
+    // to happen before the winner gives up, which it does after 2 s.
+    let builder = || patient().command_timeout(Duration::from_secs(1));
+    let hosts = join_all((0..3).map(|near| Host::new(&servers, near, builder()))).await;
     servers.0[0].freeze();
     assert_one_winner(&hosts).await;
 }
