@@ -9,6 +9,8 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 use redlease::{Lock, LockGuard, blocking};
 use testkit::{DEADLINE, unique_key};
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::common::stores::Backend;
@@ -79,10 +81,18 @@ async fn observe_end<T: Send + 'static>(
 
 /// Passes `guard` to `end`, and asserts that the token fires while Redis still has the guard's
 /// value.
-async fn assert_fires_first(guard: LockGuard, observer: &Lock, end: impl AsyncFnOnce(LockGuard)) {
+async fn assert_fires_first(
+    guard: LockGuard,
+    observer: &Lock,
+    end: impl AsyncFnOnce(LockGuard) + Send + 'static,
+) {
     let value = guard.value().as_bytes().to_vec();
     let observer = blocking::Lock::from(observer.clone());
-    let seen = observe_end(guard, end, move || observer.holders()).await;
+    // Keep the test's runtime running, because the blocking call borrows its connection if the
+    // watchdog's has just timed out.
+    let observe = move || observer.holders();
+    let seen = spawn_blocking(|| Handle::current().block_on(observe_end(guard, end, observe)));
+    let seen = seen.await.unwrap();
     assert!(seen.unwrap().holders.iter().any(|one| one.value == value));
 }
 
@@ -92,7 +102,8 @@ pub async fn each_release_fires_ended_before_the_lock_is_free(b: Backend) {
         let key = unique_key();
         let guard = b.lock(&b.one, &key).lock().await.unwrap();
         let observer = b.lock(&b.other, &key);
-        assert_fires_first(guard, &observer, async |guard| ending.end(guard).await).await;
+        let end = async move |guard| ending.end(guard).await;
+        assert_fires_first(guard, &observer, end).await;
     }
 }
 
