@@ -109,6 +109,7 @@ fn on_span_step(step: &'static str, id: &Id) {
         let mut stuck = STUCK.lock();
         *stuck = stuck.or(Some(true));
         UNSTUCK.wait_while_for(&mut stuck, |stuck| *stuck == Some(true), DEADLINE);
+        *stuck = Some(false);
     }
     if key.starts_with(step) {
         PANICS.lock().push(step);

@@ -529,28 +529,30 @@ async fn p13_batching_resumes_after_script_flush() {
     assert!(spent < MANY as u64, "{spent}");
 }
 
+/// Runs `calls` while the proxy resets connections in the middle of a reply, until the locker
+/// reconnects.
+async fn with_resets<T>(proxy: &Proxy, calls: impl Future<Output = T>) -> T {
+    let accepted = proxy.accepted();
+    proxy.set(Mode::Pass, Mode::Reset);
+    let recover = async {
+        eventually("the locker reconnects", || proxy.accepted() > accepted).await;
+        proxy.pass();
+    };
+    let both = async { tokio::join!(calls, recover).0 };
+    within(DEADLINE, "the calls return", both).await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p13_locks_are_acquired_while_connections_break() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
-    let tasks = locks(&locker, MANY).into_iter().map(|lock| {
-        tokio::spawn(async move {
-            for _ in rounds(30) {
-                let guard = lock.lock().await.unwrap();
-                // If there is no reply, the release continues in the background.
-                let _ = guard.unlock().await;
-            }
-        })
-    });
-    let tasks: Vec<_> = tasks.collect();
-    for _ in 0..5 {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-        proxy.set(Mode::Pass, Mode::Reset);
-        proxy.set(Mode::Pass, Mode::Pass);
-    }
-    for task in tasks {
-        done(task).await;
+    load_scripts(&locker).await;
+    let locks = locks(&locker, MANY);
+    for _ in 0..2 {
+        let guards = with_resets(&proxy, acquire(&locks)).await;
+        // If there is no reply, the release continues in the background.
+        with_resets(&proxy, join_all(guards.into_iter().map(LockGuard::unlock))).await;
     }
     locker.close(DEADLINE).await.unwrap();
     eventually("every lock key is deleted", || lock_keys(&server) == 0).await;

@@ -247,11 +247,12 @@ async fn p4_force_release_cancels_the_token_of_our_own_guard() {
     let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL);
     let guard = lock.lock().await.unwrap();
+    let lost = guard.lost();
     assert!(lock.force_release().await.unwrap());
     within(
         DEADLINE,
         "the lost token fires after `force_release`",
-        guard.lost().cancelled(),
+        lost.cancelled(),
     )
     .await;
 }
