@@ -70,6 +70,7 @@ fn calls_between(before: &Calls, after: &Calls) -> String {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn acquire_renew_and_release_run_the_expected_commands() {
     let server = Server::start();
     let mut counting = server.client();
@@ -102,6 +103,7 @@ async fn acquire_renew_and_release_run_the_expected_commands() {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn drop_runs_the_same_commands_as_unlock() {
     let server = Server::start();
     let mut counting = server.client();
@@ -141,6 +143,7 @@ async fn assert_counted<const N: usize>(
 }
 
 #[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
 async fn a_quorum_cycle_runs_two_scripts_with_the_expected_commands_on_each_server() {
     let servers = Servers::start(3);
     let mut counting: Vec<_> = servers.0.iter().map(Server::client).collect();
