@@ -166,8 +166,10 @@ async fn p7_a_batched_quorum_renewal_repairs_a_minority_loss_and_reports_a_major
         servers.with_key(missed) + servers.with_key(lost) == 6
     })
     .await;
-    let deleted: u64 = servers.0[1].command(&["DEL", missed, lost]);
-    assert_eq!(deleted, 2);
+    let deleted: u64 = servers.0[1].command(&["DEL", missed]);
+    assert_eq!(deleted, 1);
+    // A deleted key could be repaired before the second server loses it.
+    let () = servers.0[1].command(&["SET", lost, "thief"]);
     let deleted: u64 = servers.0[2].command(&["DEL", lost]);
     assert_eq!(deleted, 1);
     tokio::time::timeout(DEADLINE, guards[9].lost().cancelled_owned())

@@ -296,7 +296,9 @@ async fn p4_removing_one_key_loses_the_lease_and_a_drop_frees_the_others() {
     for (store, keys) in stores() {
         let locker = store.locker().await;
         for key in &keys {
-            let guard = locker.all(&keys).ttl(TTL).lock().await.unwrap();
+            // On a quorum, a renewal between two deletions would repair the first.
+            let lock = locker.all(&keys).ttl(TTL).auto_renew(false);
+            let guard = lock.lock().await.unwrap();
             let lost = guard.lost();
             guard.renew().await.unwrap();
             for server in store.servers(key) {
