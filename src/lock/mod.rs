@@ -181,10 +181,16 @@ impl Lock {
     /// give up. If the work must get done, wait for the lock and then check whether it has been
     /// done.
     ///
-    /// If this process already holds or is trying to acquire the same mutex or writer, this method
-    /// returns `None` without contacting Redis, even during an outage. Otherwise, it retries for up
-    /// to [`outage_limit`](Self::outage_limit) while Redis is unreachable. A guard that this
-    /// process has just dropped does not count as a holder, because its release is sent first.
+    /// While Redis is unreachable, this method retries for up to
+    /// [`outage_limit`](Self::outage_limit). In two cases, it returns immediately without
+    /// contacting Redis:
+    ///
+    /// * If this process already holds the same mutex or writer, it returns `None`, even during an
+    ///   outage. A guard that has just been dropped does not count as a holder, because its release
+    ///   is sent first.
+    /// * If another call in this process is trying to acquire the same mutex or writer, it also
+    ///   returns `None`, unless that call is retrying after a failed request. It then fails with
+    ///   [`Error::Unavailable`].
     ///
     /// If you keep getting `None`, use [`holder`](Self::holder) to find out who has the lock.
     /// Another program may have set the key without a TTL.
@@ -604,10 +610,10 @@ impl Lock {
     /// If this is `false`, the lease is lost when its TTL runs out, unless you call
     /// [`LockGuard::renew`](crate::LockGuard::renew) yourself. The default is `true`.
     ///
-    /// A caller that had to wait is first granted the lock for at most 3 s, and extends it to the
-    /// TTL before it returns. If that request fails, the watchdog repeats it in the background.
-    /// Until it succeeds, [`remaining`](crate::LockGuard::remaining) reports the shorter time, and
-    /// an outage that outlasts it ends the lease.
+    /// Redis normally grants a lock to a waiter for at most 3 s. Without automatic renewal, the
+    /// call extends such a lease to the TTL before it returns. If that request fails, the watchdog
+    /// repeats it in the background. Until it succeeds, [`remaining`](crate::LockGuard::remaining)
+    /// reports the shorter time, and an outage that outlasts it ends the lease.
     ///
     /// # Examples
     ///
@@ -665,10 +671,12 @@ impl Lock {
     /// [`try_lock_for`](Self::try_lock_for). If Redis does not respond within the limit, the call
     /// fails with [`Error::Unavailable`] rather than `Taken`.
     ///
-    /// A limit of zero makes a single attempt, which can still wait up to
-    /// [`outage_limit`](Self::outage_limit) for Redis to respond. The default is to wait forever,
-    /// which is the same as passing [`Duration::MAX`]. This option has no effect on `try_lock`,
-    /// `try_lock_for` or `campaign`.
+    /// A limit of zero is the exception. It makes a single attempt, but unlike
+    /// `try_lock_for(Duration::ZERO)`, it can wait up to [`outage_limit`](Self::outage_limit) for
+    /// Redis to respond.
+    ///
+    /// The default is to wait forever, which is the same as passing [`Duration::MAX`]. This option
+    /// has no effect on `try_lock`, `try_lock_for` or `campaign`.
     ///
     /// As with [`try_lock`](Self::try_lock), `Taken` does not guarantee that another process is
     /// doing the work.

@@ -151,7 +151,8 @@ impl Builder {
     /// if a third of the remaining lease is shorter. After a timeout, the watchdog also sends a
     /// renewal that waits much longer, so a held lease
     /// [survives a slow server](crate::guide::failures#redis-is-slow). Your own calls do not, so
-    /// choose a timeout that is longer than your usual round trip.
+    /// choose a timeout that is longer than your usual round trip. On a quorum, the timeout for
+    /// acquiring a lock is capped at a quarter of its TTL.
     ///
     /// Opening a connection takes several round trips, so it is allowed 5 seconds even if this
     /// timeout is shorter. A command is also given extra time when the delay is not the server's
