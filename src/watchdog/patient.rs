@@ -1,15 +1,20 @@
 //! Keeps leases alive while the store replies more slowly than `command_timeout` (P13).
 //!
-//! The watchdog's ordinary requests have short timeouts, so that a dead connection is replaced in
-//! time. The store may merely be slow, though. If a request times out while a renewal is due, the
-//! watchdog therefore also sends a *patient renewal*, whose reply it awaits for much longer.
-//! Until an ordinary renewal succeeds, other failures then have the same effect.
+//! The watchdog's ordinary requests have short timeouts, so that a dead connection is replaced
+//! before the lease expires. If the store is merely slow, though, all of those requests time out.
+//! When a request times out while a renewal is due, the watchdog therefore also sends a *patient
+//! renewal*, and waits much longer for its reply.
+//!
+//! Only a timeout starts a claim's first patient renewal. After that, and until an ordinary renewal
+//! succeeds, other errors can start the next one too. This is because the timeouts cause a
+//! reconnect, and a retry fails without timing out if the store refuses the new connection.
 //!
 //! # Invariants
 //!
-//! * **M1** A claim has at most one patient renewal. The ordinary retries continue alongside it,
-//!   and as checks after it has succeeded. Only they affect the timeouts of a connection, repair
-//!   a quorum's servers and report failures.
+//! * **M1** A claim has at most one patient renewal in flight, and the watchdog keeps retrying its
+//!   ordinary request in the meantime. If the patient renewal succeeds, those retries become checks
+//!   until the next renewal is due. Only ordinary requests decide whether a connection is dead,
+//!   restore missing keys on a quorum's servers, and have their failures logged and counted.
 //! * **M2** A patient renewal is never sent or resent for a lease that is released or lost (P5).
 //! * **M3** Its reply is discarded if another renewal has succeeded in the meantime, or if the key
 //!   is known to have another master. An old master can neither extend nor end the lease.
