@@ -203,9 +203,10 @@ impl Builder {
     /// the watchdog's, which has I/O and time enabled.
     ///
     /// Open connections are not reauthenticated. If the server closes a connection when its token
-    /// expires, the locker reconnects with a new token, and no lease is lost. The locker also
-    /// replaces a connection that is no longer logged in. If the user loses a permission that locks
-    /// require, the connection is replaced at most once per second.
+    /// expires, the locker reconnects with a new token, and keeps its leases if that succeeds
+    /// before they expire. The locker also replaces a connection that is no longer logged in. If
+    /// the user loses a permission that locks require, the connection is replaced at most once per
+    /// second.
     ///
     /// All servers in a quorum or a cluster receive the same credentials. With Sentinel, the
     /// function provides the credentials for the master, and each sentinel's credentials come from
@@ -218,9 +219,10 @@ impl Builder {
     /// advance.
     ///
     /// If the function returns an error, panics or times out, the locker treats this as an outage.
-    /// It calls the function again after a short delay, and keeps renewing leases over the
-    /// connections that are already open. If the problem persists, acquires fail with
-    /// [`Error::Unavailable`], with the function's error as the source.
+    /// It calls the function again after a short delay. If the problem persists, acquires that need
+    /// a new connection fail with [`Error::Unavailable`], with the function's error as the source.
+    /// Open connections stay in use, but only until they break or stall, after which [leases may be
+    /// lost](crate::guide::failures#new-connections-cannot-be-opened).
     ///
     /// If the server rejects the user name or password, acquires fail with [`Error::Refused`]. If
     /// that server has accepted this locker before, the function is first given 3 seconds to return

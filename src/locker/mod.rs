@@ -204,9 +204,9 @@ impl Locker {
     ///
     /// The locker asks the sentinels for the current master, and follows it across failovers.
     ///
-    /// `urls` lists the sentinels. You will usually list all of them, although only one needs to
-    /// respond. Each URL contains the credentials for that sentinel, if any, and starts with
-    /// `rediss://` if the sentinel uses TLS. The default port is 26379.
+    /// `urls` lists the sentinels. [List each one individually](crate::guide::deployments#urls),
+    /// although only one needs to respond. Each URL contains the credentials for that sentinel, if
+    /// any, and starts with `rediss://` if the sentinel uses TLS. The default port is 26379.
     ///
     /// `master` is the name under which the sentinels monitor the master. If the master needs
     /// credentials, a database number, TLS or RESP2, pass a URL instead, with the name in place of
@@ -219,8 +219,10 @@ impl Locker {
     /// The watchdog subscribes to failover notifications on every sentinel. When a sentinel
     /// announces a new master, the locker immediately closes its connections to the old one, even
     /// if they still work. Waiters move to the new master, and every held lock is verified there.
-    /// If no sentinel is reachable, the locker keeps using its existing connections but does not
-    /// open new ones.
+    ///
+    /// If no sentinel is reachable, the locker cannot open new connections. It keeps using the
+    /// existing ones, but only until they break or stall, after which [acquiring fails and leases
+    /// may be lost](crate::guide::failures#new-connections-cannot-be-opened).
     ///
     /// Sentinels that have been reinstalled from scratch start again with low epochs. A running
     /// locker only follows them if more than half of its sentinels agree, and its current master is
