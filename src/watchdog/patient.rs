@@ -17,7 +17,8 @@
 //!   restore missing keys on a quorum's servers, and have their failures logged and counted.
 //! * **M2** A patient renewal is never sent or resent for a lease that is released or lost (P5).
 //! * **M3** Its reply is discarded if another renewal has succeeded in the meantime, or if the key
-//!   is known to have another master. An old master can neither extend nor end the lease.
+//!   is known to have another master. An old master can neither extend nor end the lease. While a
+//!   sentinel attempts a failover, the reply is held back for a short time to see if that succeeds.
 //! * **M4** A request is dropped as soon as none of its claims needs the reply, so that it does not
 //!   keep a replaced connection open. The end of one claim does not affect the others.
 

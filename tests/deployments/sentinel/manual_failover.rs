@@ -21,7 +21,7 @@ fn builder() -> Builder {
 }
 
 /// Waits until `lockers` lockers are subscribed to the sentinel's failover notifications.
-async fn until_listening(sentinel: &Server, lockers: usize) {
+pub(crate) async fn until_listening(sentinel: &Server, lockers: usize) {
     eventually("the lockers have subscribed to the sentinel", || {
         // A locker sends its first `PING` after its last subscription.
         let clients: String = sentinel.command(&["CLIENT", "LIST", "TYPE", "PUBSUB"]);
@@ -30,7 +30,7 @@ async fn until_listening(sentinel: &Server, lockers: usize) {
     .await;
 }
 
-async fn begin_failover(set: &Sentinels) {
+pub(crate) async fn begin_failover(set: &Sentinels) {
     let words = ["SENTINEL", "FAILOVER", MASTER];
     let begins = || set.sentinels[0].query::<()>(&words).is_ok();
     eventually("a failover begins", begins).await;

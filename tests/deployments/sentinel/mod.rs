@@ -2,7 +2,7 @@
 
 mod back_to_back_failovers;
 mod faults;
-mod manual_failover;
+pub(crate) mod manual_failover;
 mod stale;
 
 use std::time::{Duration, Instant};

@@ -5,6 +5,7 @@
 
 mod connections;
 mod old_masters;
+mod slow_sentinels;
 mod survival;
 
 use std::collections::HashMap;

@@ -188,8 +188,7 @@ impl Connector {
 
     /// Returns `true` if the connection goes to the server that should currently be used.
     pub(super) fn is_current(&self, connection: &Connection) -> bool {
-        let current = self.endpoint.current_server();
-        current.is_none_or(|current| current == *connection.server())
+        self.endpoint.is_current(connection.server())
     }
 
     /// Opens a connection that is driven by the current runtime.

@@ -52,6 +52,11 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
         false
     }
 
+    /// Returns `false` if the named server is known to have been replaced.
+    fn is_current(&self, _server: &str) -> bool {
+        true
+    }
+
     /// Returns the current server's name for messages, or the endpoint's own name while no server
     /// is known. Returns `None` if the server never changes.
     fn current_server(&self) -> Option<Arc<str>> {

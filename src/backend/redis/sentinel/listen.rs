@@ -1,11 +1,14 @@
 //! Listens for failover notifications from all sentinels, and checks those that seem to have failed.
 //! This runs on the watchdog.
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
+use redis::aio::{PubSubSink, PubSubStream};
 use redis::{Msg, RedisError, Value};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -74,14 +77,32 @@ async fn listen(sentinels: Arc<Sentinels>) {
     );
 }
 
-/// Listens to one sentinel, reconnecting whenever the connection fails. Never returns.
+/// Listens to one sentinel, and subscribes again whenever the subscription fails or is late. Never
+/// returns.
 async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
     let mut pauses = Backoff::new(FIRST_LISTEN_PAUSE, MAX_LISTEN_PAUSE);
+    let mut subscription = subscribe(sentinels, sentinel, &mut pauses).await;
     loop {
-        if listen_once(sentinels, sentinel).await {
+        // A failover may have been announced before we subscribed, so run a round now.
+        sentinels.hint.notify_one();
+        sentinel.on_reply();
+        let on_prompt_reply = || {
+            sentinel.on_reply();
             pauses.reset();
-        }
-        sleep(pauses.next()).await;
+        };
+        let ping_timeout = sentinels.command_timeout;
+        subscription
+            .read(sentinels, ping_timeout, on_prompt_reply)
+            .await;
+        let replacement = async {
+            sleep(pauses.next()).await;
+            subscribe(sentinels, sentinel, &mut pauses).await
+        };
+        subscription = tokio::select! {
+            biased;
+            never = subscription.read_patiently(sentinels) => match never {},
+            replacement = replacement => replacement,
+        };
     }
 }
 
@@ -126,54 +147,88 @@ async fn query_patiently(sentinels: &Sentinels, sentinel: &Sentinel) {
     }
 }
 
-/// Listens on one connection until it fails. Returns `true` if the sentinel sent anything after we
-/// subscribed.
-async fn listen_once(sentinels: &Sentinels, sentinel: &Sentinel) -> bool {
+/// Subscribes to a sentinel, retrying until that succeeds.
+async fn subscribe(
+    sentinels: &Sentinels,
+    sentinel: &Sentinel,
+    pauses: &mut Backoff,
+) -> Subscription {
+    loop {
+        match try_subscribe(sentinels, sentinel).await {
+            Ok(subscription) => return subscription,
+            // The user is not allowed to subscribe. Fall back to polling by running a round after
+            // each attempt.
+            Err(LookupError::Redis(error)) if is_refusal(&error) => sentinels.hint.notify_one(),
+            Err(_) => sentinel.on_failed_subscription(),
+        }
+        sleep(pauses.next()).await;
+    }
+}
+
+async fn try_subscribe(
+    sentinels: &Sentinels,
+    sentinel: &Sentinel,
+) -> Result<Subscription, LookupError> {
     let subscribe = async {
         let mut connection = sentinel.connect_pubsub().await?;
-        let subscribed = connection.subscribe(SWITCH).await;
-        if subscribed.as_ref().is_err_and(is_refusal) {
-            // The user is not allowed to subscribe. Fall back to polling by running a round after
-            // each failed attempt.
-            sentinels.hint.notify_one();
-        }
-        subscribed?;
+        connection.subscribe(SWITCH).await?;
         for channel in [ATTEMPT, PROMOTION] {
             let _ = connection.subscribe(channel).await;
         }
-        Ok::<_, RedisError>(connection.split())
+        let (sink, messages) = connection.split();
+        Ok(Subscription { sink, messages })
     };
-    let (mut sink, mut messages) = match timeout(sentinels.command_timeout, subscribe).await {
-        Ok(Ok(connection)) => connection,
-        Ok(Err(error)) if is_refusal(&error) => return false,
-        Ok(Err(_)) | Err(_) => {
-            sentinel.on_failed_subscription();
-            return false;
-        }
-    };
-    // A failover may have been announced before we subscribed, so run a round now.
-    sentinels.hint.notify_one();
-    let mut has_received = false;
-    loop {
-        sentinel.on_reply();
-        let is_alive = tokio::select! {
-            biased;
-            message = messages.next() => {
-                message.inspect(|message| on_message(sentinels, message)).is_some()
-            }
-            () = sleep(PING_INTERVAL) => {
-                match timeout(sentinels.command_timeout, sink.ping::<Value>()).await {
+    let subscribed = timeout(sentinels.command_timeout, subscribe).await;
+    subscribed.unwrap_or(Err(LookupError::TimedOut))
+}
+
+/// A connection that is subscribed to a sentinel's announcements.
+struct Subscription {
+    sink: PubSubSink,
+    messages: PubSubStream,
+}
+
+impl Subscription {
+    /// Handles announcements until the connection fails or a `PING` times out. Calls `on_reply`
+    /// whenever the sentinel sends anything.
+    async fn read(
+        &mut self,
+        sentinels: &Sentinels,
+        ping_timeout: Duration,
+        mut on_reply: impl FnMut(),
+    ) {
+        loop {
+            let ping = async {
+                sleep(PING_INTERVAL).await;
+                timeout(ping_timeout, self.sink.ping::<Value>()).await
+            };
+            let is_alive = tokio::select! {
+                biased;
+                message = self.messages.next() => {
+                    message.inspect(|message| on_message(sentinels, message)).is_some()
+                }
+                reply = ping => match reply {
                     Ok(Ok(_)) => true,
                     // A permission error still proves that the sentinel is responding.
                     Ok(Err(error)) => is_refusal(&error),
                     Err(_) => false,
-                }
+                },
+            };
+            if !is_alive {
+                return;
             }
-        };
-        if !is_alive {
-            return has_received;
+            on_reply();
         }
-        has_received = true;
+    }
+
+    /// Handles announcements for as long as the connection stays open, however slow it is.
+    ///
+    /// The link may be too slow for a new subscription, but not for patient renewals. This is then
+    /// the only way to hear of a failover before the old master's next reply arrives (M3).
+    async fn read_patiently(mut self, sentinels: &Sentinels) -> Infallible {
+        self.read(sentinels, Duration::MAX, || ()).await;
+        drop(self);
+        pending().await
     }
 }
 
@@ -182,16 +237,23 @@ fn is_refusal(error: &RedisError) -> bool {
 }
 
 fn on_message(sentinels: &Sentinels, message: &Msg) {
-    let master = sentinels.master_name.as_bytes();
-    let mut words = message.get_payload_bytes().split(|byte| *byte == b' ');
-    if message.get_channel_name() == ATTEMPT {
-        // The payload is `master NAME HOST PORT`.
-        if words.nth(1) == Some(master) {
-            sentinels.on_failover_begun();
+    let payload = String::from_utf8_lossy(message.get_payload_bytes());
+    let words: Vec<_> = payload.split(' ').collect();
+    let channel = message.get_channel_name();
+    // Each announcement has the name and the address of the master that is being replaced.
+    let ((ATTEMPT, &["master", name, host, port, ..])
+    | (PROMOTION, &[.., "@", name, host, port])
+    | (SWITCH, &[name, host, port, ..])) = (channel, &words[..])
+    else {
+        return;
+    };
+    if name == &*sentinels.master_name
+        && let Ok(port) = port.parse()
+    {
+        let old = sentinels.server_at(host, port).name;
+        match channel {
+            ATTEMPT => sentinels.on_failover_begun(&old),
+            _ => sentinels.on_promotion(&old),
         }
-    } else if words.any(|word| word == master) {
-        // A message about a different master could contain our name by coincidence, but that only
-        // costs one unnecessary round.
-        sentinels.hint.notify_one();
     }
 }

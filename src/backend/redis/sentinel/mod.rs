@@ -11,12 +11,15 @@
 //! 2. Once the connection is open, the server must confirm that it is a master.
 //! 3. The watchdog subscribes to `+switch-master` on *every* sentinel (see [`listen`]), and starts
 //!    a new round after each message and each time it connects or reconnects. Messages are only
-//!    hints. Any of them can be lost, and we do not trust their content.
-//! 4. When the sentinels report a different master, we immediately close the connections to the old
+//!    hints. Any of them can be lost or late, so only a round can name a new master.
+//! 4. When a round reports a different master, we immediately close the connections to the old
 //!    one, abandoning any requests in flight, and verify our leases on the new one ([C5]).
-//! 5. Between `+try-failover` and that switch, requests are held back for at most [`MAX_FAILOVER`]
-//!    (see `server/failover.rs`). A locker that connects during this time learns about the failover
-//!    from its first round.
+//! 5. A round can be slow or fail, so we already close them when a message says that our master has
+//!    been replaced. No connection is used until a later round has named a master. Every attempt to
+//!    connect runs one, so it is retried for as long as the master is needed.
+//! 6. Between `+try-failover` and the switch, requests and the replies to patient renewals are held
+//!    back for at most [`MAX_FAILOVER`] (see `server/failover.rs`). A locker that connects during
+//!    this time learns about the failover from its first round.
 //!
 //! # Limitations
 //!
@@ -29,6 +32,8 @@
 
 mod client;
 mod listen;
+#[cfg(test)]
+mod tests;
 mod urls;
 
 use std::io;
@@ -106,6 +111,11 @@ struct KnownMaster {
     stale_warning: Throttle,
     /// When a sentinel last started a failover of this master.
     failover_began: Option<Instant>,
+    /// When a sentinel last announced that this master has been replaced, unless a round that began
+    /// later has ended.
+    promotion_heard: Option<Instant>,
+    /// The name of the master that this one replaced.
+    predecessor: Option<Arc<str>>,
 }
 
 impl KnownMaster {
@@ -117,7 +127,23 @@ impl KnownMaster {
             fallback: None,
             stale_warning: Throttle::once(),
             failover_began: None,
+            promotion_heard: None,
+            predecessor: None,
         }
+    }
+
+    /// Returns the state after a round has named `master`. What we have heard about a failover only
+    /// carries over if that is the same server.
+    fn followed_by(&self, master: Master, round_began: Instant) -> Self {
+        let mut next = Self::new(master, round_began);
+        if next.master.server.name == self.master.server.name {
+            next.failover_began = self.failover_began;
+            next.promotion_heard = self.promotion_heard;
+            next.predecessor = self.predecessor.clone();
+        } else {
+            next.predecessor = Some(Arc::clone(&self.master.server.name));
+        }
+        next
     }
 
     /// Keeps the current master even though a round reported one with a lower epoch.
@@ -169,6 +195,7 @@ impl Sentinels {
         let known = self.known.lock();
         let fresh = known
             .as_ref()
+            .filter(|known| known.promotion_heard.is_none())
             .filter(|known| known.round_ended.elapsed() < ROUND_REUSE_WINDOW);
         fresh.map(|known| known.master.server.clone())
     }
@@ -214,48 +241,82 @@ impl Sentinels {
         let master = self.master_at(&named.address);
         let server = master.server.clone();
         let mut known = self.known.lock();
-        // Only trust the first round to report a failover in progress. A stuck sentinel would
-        // report one in every round, which would hold back requests forever.
-        let mut failover_began = named.is_failing_over.then(Instant::now);
-        if let Some(current) = known.as_mut() {
-            if current.round_began > round_began {
-                return current.master.server.clone();
-            }
-            let is_majority = named.votes > self.all.len() / 2;
-            let is_same_server = server.name == current.master.server.name;
-            // Reinstalled sentinels report the same master with a lower epoch.
-            if master.epoch < current.master.epoch && !(is_majority && is_same_server) {
-                let kept = current.keep(is_majority.then_some(master));
-                if !is_same_server && current.stale_warning.allows(()) {
-                    drop(known);
-                    report_stale_master(Arc::clone(&kept.name), server.name);
-                }
-                return kept;
-            }
-            failover_began = current.failover_began.filter(|_| is_same_server);
-        }
-        let next = KnownMaster {
-            failover_began,
-            ..KnownMaster::new(master, round_began)
+        let Some(current) = known.as_mut() else {
+            *known = Some(KnownMaster {
+                // Only trust the first round to report a failover in progress. A stuck sentinel
+                // would report one in every round, which would hold back requests forever.
+                failover_began: named.is_failing_over.then(Instant::now),
+                ..KnownMaster::new(master, round_began)
+            });
+            return server;
         };
+        if current.round_began > round_began {
+            return current.master.server.clone();
+        }
+        current
+            .promotion_heard
+            .take_if(|heard| *heard <= round_began);
+        let is_majority = named.votes > self.all.len() / 2;
+        let is_same_server = server.name == current.master.server.name;
+        // Reinstalled sentinels report the same master with a lower epoch.
+        if master.epoch < current.master.epoch && !(is_majority && is_same_server) {
+            let kept = current.keep(is_majority.then_some(master));
+            if !is_same_server && current.stale_warning.allows(()) {
+                drop(known);
+                report_stale_master(Arc::clone(&kept.name), server.name);
+            }
+            return kept;
+        }
+        let next = current.followed_by(master, round_began);
         self.replace(known, next);
         server
     }
 
-    fn on_failover_begun(&self) {
-        if let Some(known) = self.known.lock().as_mut() {
+    /// Handles the announcement that a sentinel is trying to replace the master named `old`.
+    fn on_failover_begun(&self, old: &str) {
+        // Only that sentinel announces it, and it may know our master under another host name. We
+        // therefore only ignore an announcement that is known to be late.
+        if let Some(known) = self.known.lock().as_mut()
+            && known.predecessor.as_deref() != Some(old)
+        {
             known.failover_began = Some(Instant::now());
         }
     }
 
+    /// Handles the announcement that the master named `old` has been replaced.
+    fn on_promotion(&self, old: &str) {
+        let mut known = self.known.lock();
+        let replaced = known
+            .as_mut()
+            .filter(|known| *known.master.server.name == *old);
+        // Every sentinel announces it, and abandoning again would restart the connection attempts.
+        let is_news =
+            replaced.is_some_and(|known| known.promotion_heard.replace(Instant::now()).is_none());
+        drop(known);
+        self.hint.notify_one();
+        if is_news {
+            self.abandon_old_master();
+        }
+    }
+
     fn master_at(&self, named: &MasterAddress) -> Master {
-        let address = with_same_tls(&self.template, named.host.clone(), named.port);
         Master {
-            server: FoundServer {
-                name: format!("{} at {address}", self.master_name).into(),
-                address,
-            },
+            server: self.server_at(&named.host, named.port),
             epoch: named.epoch,
+        }
+    }
+
+    fn server_at(&self, host: &str, port: u16) -> FoundServer {
+        let address = with_same_tls(&self.template, host.to_owned(), port);
+        FoundServer {
+            name: format!("{} at {address}", self.master_name).into(),
+            address,
+        }
+    }
+
+    fn abandon_old_master(&self) {
+        if let Some(connections) = self.connections.get().and_then(Weak::upgrade) {
+            connections.abandon_old_server();
         }
     }
 
@@ -269,9 +330,7 @@ impl Sentinels {
         let Some(from) = from.filter(|from| *from != to) else {
             return;
         };
-        if let Some(connections) = self.connections.get().and_then(Weak::upgrade) {
-            connections.abandon_old_server();
-        }
+        self.abandon_old_master();
         emit(move || {
             event!(info, "master_changed", %from, %to, "the sentinels name another master");
         });
@@ -382,7 +441,7 @@ impl Endpoint for Arc<Sentinels> {
             && *current.master.server.name == *server
             && let Some(fallback) = current.fallback.take()
         {
-            let next = KnownMaster::new(fallback, current.round_began);
+            let next = current.followed_by(fallback, current.round_began);
             self.replace(known, next);
         }
     }
@@ -390,6 +449,12 @@ impl Endpoint for Arc<Sentinels> {
     fn failover_ends_by(&self) -> Option<Instant> {
         let end = self.known.lock().as_ref()?.failover_began? + MAX_FAILOVER;
         (Instant::now() < end).then_some(end)
+    }
+
+    fn is_current(&self, server: &str) -> bool {
+        self.known.lock().as_ref().is_some_and(|known| {
+            *known.master.server.name == *server && known.promotion_heard.is_none()
+        })
     }
 
     fn current_server(&self) -> Option<Arc<str>> {
@@ -402,84 +467,5 @@ impl Endpoint for Arc<Sentinels> {
 
     fn announced_by(&self) -> Option<Arc<str>> {
         Some(Arc::clone(&self.sentinel_names))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
-
-    use redis::IntoConnectionInfo;
-
-    use super::*;
-    use crate::backend::Grant;
-    use crate::config::tls::{Certificates, Tls};
-
-    /// Counts how many times the leases have to be verified on a new server.
-    #[derive(Debug, Default)]
-    struct ServerChanges(AtomicU64);
-
-    impl PushListener for ServerChanges {
-        fn changed(&self, _key: &str) {}
-
-        fn pushes_missed(&self, _connection: Option<u64>) {
-            self.0.fetch_add(1, Ordering::Relaxed);
-        }
-
-        fn granted(&self, _grant: Grant) {}
-    }
-
-    #[test]
-    fn only_a_newer_round_with_a_different_master_changes_the_server() {
-        let parse = |url: &str| Ok(url.into_connection_info().unwrap());
-        let deployment = Deployment::new(["redis://127.0.0.1/"], "mymaster", parse);
-        let options = ConnectOptions {
-            command_timeout: Duration::from_secs(1),
-            credentials: None,
-            tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
-            address_map: None,
-            restart_grace: None,
-            required_replicas: None,
-        };
-        let server_changes = Arc::new(ServerChanges::default());
-        let listener = Arc::clone(&server_changes) as _;
-        let deployment = deployment.unwrap();
-        let (sentinels, connections) = Sentinels::new(deployment, listener, options);
-        let start = Instant::now();
-        let name = |round, port| {
-            let began = start + Duration::from_secs(round);
-            let host = "127.0.0.1".to_owned();
-            let epoch = None;
-            let address = MasterAddress { host, port, epoch };
-            let named = ReportedMaster {
-                address,
-                votes: 1,
-                is_failing_over: false,
-            };
-            sentinels.update(began, &named);
-            let server = connections.current_server().to_string();
-            (server, server_changes.0.load(Ordering::Relaxed))
-        };
-        let server = |port| format!("mymaster at 127.0.0.1:{port}");
-        assert_eq!(
-            name(1, 1),
-            (server(1), 0),
-            "the first master must not count as a change"
-        );
-        assert_eq!(
-            name(3, 1),
-            (server(1), 0),
-            "naming the same master again must not count as a change"
-        );
-        assert_eq!(
-            name(4, 2),
-            (server(2), 1),
-            "a newer round with another master must change the server"
-        );
-        assert_eq!(
-            name(2, 1),
-            (server(2), 1),
-            "the result of an older round must be ignored"
-        );
     }
 }

@@ -15,7 +15,7 @@ impl Server {
         match script {
             // Renewals can't wait, because the failover may be aborted or may outlast a short
             // lease. If a renewal is lost, the check on the new master finds that the key's TTL is
-            // too short. See `RenewalPlan::checked`.
+            // too short. See `RenewalPlan::checked`. For a patient renewal, the reply waits instead.
             Script::Renew | Script::RenewMany | Script::SharedRenew => false,
             Script::Holder | Script::SharedHolder | Script::Kind => false,
             Script::Watch | Script::SharedWatch | Script::Unwatch => false,

@@ -6,7 +6,7 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep_until};
 
 use crate::backend::grouping::GroupReply;
 use crate::backend::redis::connection::Connection;
@@ -50,13 +50,21 @@ impl Server {
         timeout: Duration,
         renewal: impl Future<Output = Result<T, Fault>>,
     ) -> Result<T, Fault> {
+        let deadline = Instant::now() + timeout;
+        let renewal = async {
+            let reply = renewal.await?;
+            // A replica may have been promoted before the renewal ran, and the link may be too slow
+            // to repeat it there. The failover may also be aborted, so keep the reply until we know.
+            self.router.wait_for_failover(deadline).await?;
+            Ok(reply)
+        };
         let why = tokio::select! {
             biased;
             () = self.router.master_replaced(group[0].claim.key.name()) => {
                 "the server is no longer the master"
             }
             () = PatientClaim::all_ended(group) => NOT_WANTED,
-            () = sleep(timeout) => "no answer in time",
+            () = sleep_until(deadline) => "no answer in time",
             reply = renewal => return reply,
         };
         Err(Fault::no_reply(&self.router.current_server(), why))

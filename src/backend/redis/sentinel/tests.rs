@@ -1,0 +1,121 @@
+//! Tests how rounds and announcements change the known master.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use redis::IntoConnectionInfo;
+
+use super::*;
+use crate::backend::Grant;
+use crate::config::tls::{Certificates, Tls};
+
+/// Counts how many times the leases have to be verified on a new server.
+#[derive(Debug, Default)]
+struct ServerChanges(AtomicU64);
+
+impl PushListener for ServerChanges {
+    fn changed(&self, _key: &str) {}
+
+    fn pushes_missed(&self, _connection: Option<u64>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn granted(&self, _grant: Grant) {}
+}
+
+fn sentinels() -> (Arc<Sentinels>, Arc<Connections>, Arc<ServerChanges>) {
+    let parse = |url: &str| Ok(url.into_connection_info().unwrap());
+    let deployment = Deployment::new(["redis://127.0.0.1/"], "mymaster", parse);
+    let options = ConnectOptions {
+        command_timeout: Duration::from_secs(1),
+        credentials: None,
+        tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
+        address_map: None,
+        restart_grace: None,
+        required_replicas: None,
+    };
+    let server_changes = Arc::new(ServerChanges::default());
+    let listener = Arc::clone(&server_changes) as _;
+    let deployment = deployment.unwrap();
+    let (sentinels, connections) = Sentinels::new(deployment, listener, options);
+    (sentinels, connections, server_changes)
+}
+
+fn reported(port: u16) -> ReportedMaster {
+    let (host, epoch) = ("127.0.0.1".to_owned(), None);
+    ReportedMaster {
+        address: MasterAddress { host, port, epoch },
+        votes: 1,
+        is_failing_over: false,
+    }
+}
+
+fn server(port: u16) -> String {
+    format!("mymaster at 127.0.0.1:{port}")
+}
+
+#[test]
+fn only_a_newer_round_with_a_different_master_changes_the_server() {
+    let (sentinels, connections, server_changes) = sentinels();
+    let start = Instant::now();
+    let name = |round, port| {
+        sentinels.update(start + Duration::from_secs(round), &reported(port));
+        let server = connections.current_server().to_string();
+        (server, server_changes.0.load(Ordering::Relaxed))
+    };
+    assert_eq!(
+        name(1, 1),
+        (server(1), 0),
+        "the first master must not count as a change"
+    );
+    assert_eq!(
+        name(3, 1),
+        (server(1), 0),
+        "naming the same master again must not count as a change"
+    );
+    assert_eq!(
+        name(4, 2),
+        (server(2), 1),
+        "a newer round with another master must change the server"
+    );
+    assert_eq!(
+        name(2, 1),
+        (server(2), 1),
+        "the result of an older round must be ignored"
+    );
+}
+
+#[test]
+fn an_announced_promotion_counts_until_a_later_round_has_ended() {
+    let (sentinels, _connections, server_changes) = sentinels();
+    let before = Instant::now() - Duration::from_secs(1);
+    sentinels.update(before, &reported(1));
+    sentinels.on_promotion(&server(1));
+    sentinels.update(before, &reported(1));
+    sentinels.on_promotion(&server(1));
+    sentinels.update(before, &reported(1));
+    assert!(!sentinels.is_current(&server(1)));
+    assert!(sentinels.recently_reported().is_none());
+    assert_eq!(server_changes.0.load(Ordering::Relaxed), 1);
+
+    sentinels.update(Instant::now(), &reported(1));
+    assert!(sentinels.is_current(&server(1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_announcements_do_not_count_against_the_new_master() {
+    let (sentinels, _connections, server_changes) = sentinels();
+    for port in [1, 2, 2] {
+        sentinels.update(Instant::now(), &reported(port));
+    }
+    sentinels.on_failover_begun(&server(1));
+    sentinels.on_promotion(&server(1));
+    assert!(sentinels.is_current(&server(2)));
+    assert_eq!(sentinels.failover_ends_by(), None);
+    assert_eq!(server_changes.0.load(Ordering::Relaxed), 1);
+
+    sentinels.on_failover_begun(&server(2));
+    assert_eq!(
+        sentinels.failover_ends_by(),
+        Some(Instant::now() + MAX_FAILOVER)
+    );
+}

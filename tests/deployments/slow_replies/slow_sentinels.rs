@@ -1,0 +1,182 @@
+//! Sentinel failovers while the holders have a slow link to the sentinels as well as the servers.
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::*;
+use crate::common::waiters::within;
+use crate::sentinel::manual_failover::{begin_failover, until_listening};
+
+/// Returns the number of connections that lockers have to a server.
+fn locker_connections(server: &Server) -> usize {
+    let channels: Vec<String> = server.command(&["PUBSUB", "CHANNELS", "redlease:*"]);
+    channels.len()
+}
+
+#[tokio::test]
+async fn p1_a_subscription_whose_ping_is_late_still_reports_a_failover() {
+    let set = sentinels();
+    let links = Links::to(&set.servers);
+    let [slow, hanging] = [(); 2].map(|()| Proxy::in_front_of(set.sentinels[0].port));
+    let sentinel = Proxy::in_front_of(slow.port());
+    let builder = links.route(scaled_down());
+    let locker = builder.sentinel([sentinel.url()], MASTER).await.unwrap();
+    let guard = hold(locker.mutex("k")).await;
+    until_listening(&set.sentinels[0], 1).await;
+
+    hanging.hold();
+    sentinel.redirect_to(hanging.port());
+    slow.set(Mode::Pass, Mode::Delay(ROUND_TRIP));
+    eventually("the locker tries to subscribe again", || {
+        hanging.accepted() > 0
+    })
+    .await;
+    links.slow_down(ROUND_TRIP);
+    until_renewed([&guard], TTL).await;
+
+    set.failover(0).await;
+    // Demoting the old master would close its connections too.
+    set.cut_off(0);
+    let has_left = || locker_connections(&set.servers[0]) == 0;
+    eventually("the locker leaves the old master", has_left).await;
+}
+
+#[tokio::test]
+async fn p1_the_old_master_is_not_used_while_the_rounds_after_a_failover_fail() {
+    let set = sentinels();
+    let sentinel = Proxy::in_front_of(set.sentinels[0].port);
+    let builder = scaled_down().command_timeout(Duration::from_secs(1));
+    let locker = builder.sentinel([sentinel.url()], MASTER).await.unwrap();
+    let guard = hold(locker.mutex("k")).await;
+    until_listening(&set.sentinels[0], 1).await;
+    set.replicated().await;
+
+    sentinel.answer("SENTINEL", "BUSY try again later");
+    set.failover(0).await;
+    set.cut_off(0);
+    let has_left = || locker_connections(&set.servers[0]) == 0;
+    eventually("the locker leaves the old master", has_left).await;
+    let free = locker.mutex("free");
+    free.try_lock_for(ROUND_TRIP).await.unwrap_err();
+
+    sentinel.unblock_command("SENTINEL");
+    until_renewed([&guard], TTL).await;
+    let _free = free.lock().await.unwrap();
+    assert!(set.servers[1].exists("free"));
+}
+
+#[tokio::test]
+async fn a_late_subscription_is_closed_once_a_new_one_works() {
+    let set = sentinels();
+    let slow = Proxy::in_front_of(set.sentinels[0].port);
+    let sentinel = Proxy::in_front_of(slow.port());
+    let _locker = Locker::sentinel([sentinel.url()], MASTER).await.unwrap();
+    until_listening(&set.sentinels[0], 1).await;
+    let subscribers = || set.sentinels[0].command::<String>(&["CLIENT", "LIST", "TYPE", "PUBSUB"]);
+    let first = subscribers().split(' ').next().unwrap().to_owned() + " ";
+
+    sentinel.redirect_to(set.sentinels[0].port);
+    slow.swallow_replies();
+    eventually("only a new subscription is open", || {
+        let subscribers = subscribers();
+        subscribers.lines().count() == 1 && !subscribers.starts_with(&first)
+    })
+    .await;
+}
+
+/// Holders whose renewals are spread evenly over the renewal interval, behind slow links.
+struct SlowHolders {
+    guards: Vec<LockGuard>,
+    _links: [Links; 2],
+}
+
+impl SlowHolders {
+    const COUNT: u32 = 6;
+
+    /// Returns once every lease has been renewed over the slow link.
+    async fn start(set: &Sentinels, ttl: Duration, round_trip: Duration) -> Self {
+        let links = [Links::to(&set.servers), Links::to(&set.sentinels)];
+        let builder = Locker::builder().ttl(ttl).flush_timeout(Duration::ZERO);
+        let builder = links[0].route(builder);
+        let guards = join_all((0..Self::COUNT).map(async |number| {
+            sleep(ttl / 3 * number / Self::COUNT).await;
+            let locker = builder.clone().sentinel(links[1].urls(), MASTER).await;
+            hold(locker.unwrap().mutex(number.to_string())).await
+        }))
+        .await;
+        until_listening(&set.sentinels[0], guards.len()).await;
+        links.iter().for_each(|links| links.slow_down(round_trip));
+        until_renewed(&guards, ttl).await;
+        Self {
+            guards,
+            _links: links,
+        }
+    }
+
+    /// Lets a rival with a fast link wait for each lock. Returns how long each holder that overlaps
+    /// with the rival keeps working.
+    async fn overlaps(&self, set: &Sentinels, ttl: Duration) -> Vec<Duration> {
+        let rival = Locker::sentinel(set.urls(), MASTER).await.unwrap();
+        let overlaps = join_all(self.guards.iter().map(async |guard| {
+            // A holder that reaches the new master keeps its lock.
+            let _second = rival
+                .mutex(guard.key())
+                .try_lock_for(2 * ttl)
+                .await
+                .unwrap()?;
+            let acquired = (!guard.is_lost()).then(Instant::now)?;
+            let job = guard.run_until_lost(std::future::pending::<()>());
+            within(2 * ttl, "the job is stopped", job)
+                .await
+                .unwrap_err();
+            Some(acquired.elapsed())
+        }));
+        overlaps.await.into_iter().flatten().collect()
+    }
+}
+
+#[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn p1_a_failover_behind_a_slow_link_gives_no_second_holder() {
+    let cases = [
+        (1200, 10, false),
+        (2000, 10, false),
+        (5000, 30, false),
+        (5000, 30, true),
+    ];
+    let cases = cases.map(|case| (case, Sentinels::with(&without_failovers())));
+    let results = join_all(cases.iter().map(async |&((millis, ttl, pauses), ref set)| {
+        let (round_trip, ttl) = (Duration::from_millis(millis), Duration::from_secs(ttl));
+        let holders = SlowHolders::start(set, ttl, round_trip).await;
+        if pauses {
+            let () = set.servers[0].command(&["CLIENT", "PAUSE", "5000", "WRITE"]);
+        }
+        set.failover(0).await;
+        (round_trip, pauses, holders.overlaps(set, ttl).await)
+    }))
+    .await;
+    let is_exclusive = results.iter().all(|(.., overlaps)| overlaps.is_empty());
+    assert!(
+        is_exclusive,
+        "no holder may overlap with the rival: {results:.1?}"
+    );
+}
+
+#[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn p13_an_aborted_failover_of_a_slow_master_loses_no_lease() {
+    let set = Sentinels::with(&SentinelOptions {
+        failover_timeout: Duration::from_secs(3),
+        ..without_failovers()
+    });
+    let ttl = Duration::from_secs(10);
+    let holders = SlowHolders::start(&set, ttl, Duration::from_secs(2)).await;
+    set.servers[1..].iter().for_each(Server::freeze);
+    begin_failover(&set).await;
+    until_renewed(&holders.guards, 2 * ttl).await;
+    let flags: HashMap<String, String> = set.sentinels[0].command(&["SENTINEL", "MASTER", MASTER]);
+    assert_eq!(
+        flags["flags"], "master",
+        "the failover should have been aborted"
+    );
+}
