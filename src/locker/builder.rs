@@ -154,6 +154,9 @@ impl Builder {
     /// choose a timeout that is longer than your usual round trip. On a quorum, the timeout for
     /// acquiring a lock is capped at a quarter of its TTL.
     ///
+    /// If you raise the timeout because of a slow link to a Sentinel deployment,
+    /// [also wait for replicas](crate::guide::failures#a-failover-on-a-slow-link).
+    ///
     /// Opening a connection takes several round trips, so it is allowed 5 seconds even if this
     /// timeout is shorter. A command is also given extra time when the delay is not the server's
     /// fault. This happens after the process has been paused, and when the command is queued behind
