@@ -70,11 +70,11 @@ pub(crate) struct ReportedMaster {
 }
 
 /// The requests that were still pending when a round ended.
-pub(super) type OutstandingReplies = FanOut<Result<ReportedMaster, LookupError>>;
+pub(super) type OutstandingReplies = FanOut<Result<ReportedMaster, QueryError>>;
 
 /// The reason a sentinel did not report a master.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LookupError {
+pub(crate) enum QueryError {
     #[error("it knows no master of that name")]
     UnknownMaster,
     #[error(
@@ -128,7 +128,7 @@ impl Sentinel {
     }
 
     /// Records the outcome of a query in the sentinel's health.
-    pub(super) fn record(&self, outcome: Result<(), &LookupError>) {
+    pub(super) fn record(&self, outcome: Result<(), &QueryError>) {
         self.has_failed_subscription.store(false, Ordering::Relaxed);
         let report = match outcome {
             Ok(()) => self.health.on_success(Access::Read),
@@ -159,18 +159,18 @@ impl Sentinel {
         &self,
         master: &str,
         deadline: Instant,
-    ) -> Result<ReportedMaster, LookupError> {
-        let reply = self.look_up(master, deadline).await;
+    ) -> Result<ReportedMaster, QueryError> {
+        let reply = self.query_unrecorded(master, deadline).await;
         self.record(reply.as_ref().map(drop));
         reply
     }
 
     /// Like [`query_master`](Self::query_master), but does not record the outcome.
-    pub(super) async fn look_up(
+    pub(super) async fn query_unrecorded(
         &self,
         master: &str,
         deadline: Instant,
-    ) -> Result<ReportedMaster, LookupError> {
+    ) -> Result<ReportedMaster, QueryError> {
         let request = async {
             let replies = self.request(master).await;
             replies.map_err(|error| fault_of(is_permanent_connect_error(&error), &self.name, error))
@@ -180,7 +180,7 @@ impl Sentinel {
         } else {
             scheme::check(&self.name, self.info.addr(), deadline, request).await
         };
-        let replies = replies.map_err(LookupError::NotReached)?;
+        let replies = replies.map_err(QueryError::NotReached)?;
         self.was_reached.store(true, Ordering::Relaxed);
         self.parse(replies)
     }
@@ -229,7 +229,7 @@ impl Sentinel {
     }
 
     /// Parses the replies to [`request_once`](Self::request_once).
-    fn parse(&self, replies: Vec<Value>) -> Result<ReportedMaster, LookupError> {
+    fn parse(&self, replies: Vec<Value>) -> Result<ReportedMaster, QueryError> {
         let mut replies = replies.into_iter();
         let mut next_reply = || replies.next().unwrap_or(Value::Nil);
         if self.info.redis_settings().password().is_some() {
@@ -237,12 +237,12 @@ impl Sentinel {
         }
         let address = match next_reply().extract_error() {
             Err(error) if ServerError::parse(&error) == ServerError::NotLoggedIn => {
-                return Err(LookupError::NotLoggedIn);
+                return Err(QueryError::NotLoggedIn);
             }
             reply => redis::from_redis_value(reply?),
         };
         let address: Option<(String, u16)> = address.map_err(RedisError::from)?;
-        let (host, port) = address.ok_or(LookupError::UnknownMaster)?;
+        let (host, port) = address.ok_or(QueryError::UnknownMaster)?;
         // This is empty if the user is not allowed to run `SENTINEL MASTER`.
         let state: HashMap<String, String> =
             redis::from_redis_value(next_reply()).unwrap_or_default();
@@ -274,7 +274,7 @@ pub(super) fn best(named: Vec<(usize, ReportedMaster)>) -> Option<ReportedMaster
     })
 }
 
-impl LookupError {
+impl QueryError {
     pub(super) fn is_permanent(&self) -> bool {
         match self {
             Self::UnknownMaster | Self::NotLoggedIn => true,

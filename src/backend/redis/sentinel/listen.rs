@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::sentinel::Sentinels;
-use crate::backend::redis::sentinel::client::{LookupError, Sentinel};
+use crate::backend::redis::sentinel::client::{QueryError, Sentinel};
 use crate::backend::timeout::pause_aware_timeout;
 use crate::util::backoff::Backoff;
 
@@ -118,7 +118,7 @@ async fn check_while_suspect(sentinels: &Sentinels, sentinel: &Sentinel) {
             let deadline = Instant::now() + sentinels.command_timeout.max(CHECK_INTERVAL);
             let query = sentinel.query_master(&sentinels.master_name, deadline);
             if pause_aware_timeout(deadline, query).await.is_none() {
-                sentinel.record(Err(&LookupError::TimedOut));
+                sentinel.record(Err(&QueryError::TimedOut));
             }
         }
     }
@@ -136,7 +136,7 @@ async fn query_patiently(sentinels: &Sentinels, sentinel: &Sentinel) {
         }
         let began = Instant::now();
         let deadline = began + PATIENT_QUERY_TIMEOUT;
-        let query = sentinel.look_up(&sentinels.master_name, deadline);
+        let query = sentinel.query_unrecorded(&sentinels.master_name, deadline);
         if let Ok(Ok(reply)) = timeout_at(deadline, query).await
             && sentinels
                 .known_epoch()
@@ -158,7 +158,7 @@ async fn subscribe(
             Ok(subscription) => return subscription,
             // The user is not allowed to subscribe. Fall back to polling by running a round after
             // each attempt.
-            Err(LookupError::Redis(error)) if is_refusal(&error) => sentinels.hint.notify_one(),
+            Err(QueryError::Redis(error)) if is_refusal(&error) => sentinels.hint.notify_one(),
             Err(_) => sentinel.on_failed_subscription(),
         }
         sleep(pauses.next()).await;
@@ -168,7 +168,7 @@ async fn subscribe(
 async fn try_subscribe(
     sentinels: &Sentinels,
     sentinel: &Sentinel,
-) -> Result<Subscription, LookupError> {
+) -> Result<Subscription, QueryError> {
     let subscribe = async {
         let mut connection = sentinel.connect_pubsub().await?;
         connection.subscribe(SWITCH).await?;
@@ -179,7 +179,7 @@ async fn try_subscribe(
         Ok(Subscription { sink, messages })
     };
     let subscribed = timeout(sentinels.command_timeout, subscribe).await;
-    subscribed.unwrap_or(Err(LookupError::TimedOut))
+    subscribed.unwrap_or(Err(QueryError::TimedOut))
 }
 
 /// A connection that is subscribed to a sentinel's announcements.

@@ -50,7 +50,7 @@ use crate::backend::redis::pool::Connections;
 use crate::backend::redis::pool::endpoint::{Endpoint, FoundServer, with_same_tls};
 use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::sentinel::client::{
-    LookupError, MasterAddress, OutstandingReplies, ReportedMaster, Sentinel, best,
+    MasterAddress, OutstandingReplies, QueryError, ReportedMaster, Sentinel, best,
 };
 use crate::backend::server_health::{Report, ServerHealth};
 use crate::backend::{BackendFuture, PushListener};
@@ -359,7 +359,7 @@ impl Sentinels {
         let mut round_ends = deadline;
         let mut may_all_be_stale = true;
         let mut named: Vec<(usize, ReportedMaster)> = Vec::new();
-        let mut errors: Vec<_> = self.all.iter().map(|_| LookupError::TimedOut).collect();
+        let mut errors: Vec<_> = self.all.iter().map(|_| QueryError::TimedOut).collect();
         while let Ok(Some((number, reply))) = timeout_at(round_ends, fan_out.next()).await {
             self.all[number].on_reply();
             match reply {
@@ -391,13 +391,13 @@ impl Sentinels {
 
     /// Builds the fault for a round in which no sentinel reported a master, listing each sentinel's
     /// error.
-    fn no_master(&self, errors: &[LookupError]) -> Fault {
+    fn no_master(&self, errors: &[QueryError]) -> Fault {
         let reasons = self.all.iter().zip(errors);
         let reasons = reasons.map(|(sentinel, error)| format!("{}: {error}", sentinel.name));
         let reasons = reasons.collect::<Vec<_>>().join("; ");
         let master = &self.master_name;
         let text = format!("no sentinel names a master {master:?}: {reasons}");
-        let permanent = errors.iter().all(LookupError::is_permanent);
+        let permanent = errors.iter().all(QueryError::is_permanent);
         let mut failures = self.all.iter().zip(errors);
         let refusal_reason = failures.find_map(|(sentinel, error)| error.reason(sentinel));
         Fault::new(permanent, &self.name, io::Error::other(text)).because(refusal_reason)
