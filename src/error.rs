@@ -426,7 +426,7 @@ pub struct Cause {
     reason: Option<RefusalReason>,
     /// See [`Fault::has_set_nothing`].
     has_set_nothing: bool,
-    /// See [`Fault::combining`].
+    /// Whether this counts as a timeout, whatever the type of `error`.
     includes_timeout: bool,
 }
 
@@ -588,6 +588,9 @@ pub(crate) struct Fault {
     pub(crate) cause: Cause,
 }
 
+/// See [`Fault::late_lookup`].
+const LATE_LOOKUP: io::ErrorKind = io::ErrorKind::WouldBlock;
+
 impl Fault {
     /// Creates a fault that should not be retried.
     pub(crate) fn permanent(
@@ -629,6 +632,15 @@ impl Fault {
         Self::temporary(server, io::Error::new(io::ErrorKind::TimedOut, message))
     }
 
+    /// Creates a timeout for a DNS lookup. `with_lock` relies on the I/O error kind to distinguish
+    /// this from a server that does not reply.
+    pub(crate) fn late_lookup(server: &Arc<str>, host: &str) -> Self {
+        let text = format!("the DNS lookup of {host} was not answered in time");
+        let mut fault = Self::temporary(server, io::Error::new(LATE_LOOKUP, text));
+        fault.cause.includes_timeout = true;
+        fault
+    }
+
     /// Creates a fault for a key that holds a different type of data than the lock expects.
     /// `with_lock` relies on the I/O error kind to distinguish this from other permanent errors.
     pub(crate) fn wrong_type(server: &Arc<str>, text: String) -> Self {
@@ -663,8 +675,11 @@ impl Fault {
     }
 
     /// Records that this fault stands for the `faults` of several servers. It counts as a timeout
-    /// if any of them does.
+    /// or a late lookup if any of them does.
     pub(crate) fn combining(mut self, faults: &[Self]) -> Self {
+        if faults.iter().any(Self::is_late_lookup) {
+            self.cause.error = Arc::new(io::Error::new(LATE_LOOKUP, self.cause.error));
+        }
         self.cause.includes_timeout = faults.iter().any(Self::is_timeout);
         self
     }
@@ -674,6 +689,11 @@ impl Fault {
         let error = self.cause.downcast_ref::<io::Error>();
         self.cause.includes_timeout
             || error.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut)
+    }
+
+    pub(crate) fn is_late_lookup(&self) -> bool {
+        let error = self.cause.downcast_ref::<io::Error>();
+        error.is_some_and(|error| error.kind() == LATE_LOOKUP)
     }
 
     /// Returns `true` if the request ran, but too few replicas confirmed it (P14).

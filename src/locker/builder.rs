@@ -12,6 +12,7 @@ use crate::types::options::{
     COMMAND_TIMEOUT, COUNTER_TTL, FLUSH_TIMEOUT, MAX_DURATION, MIN_COUNTER_TTL, MIN_TTL, Options,
 };
 use crate::types::value::Owner;
+use crate::util::dns::Resolver;
 use crate::watchdog::Settings;
 
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
@@ -83,7 +84,7 @@ const MAX_RESTART_GRACE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 #[must_use = "a builder does nothing until it connects"]
 pub struct Builder {
     /// Not validated until the locker is created.
-    settings: Settings,
+    pub(super) settings: Settings,
 }
 
 impl Default for Builder {
@@ -96,6 +97,7 @@ impl Default for Builder {
             credentials: None,
             certificates: Certificates::default(),
             address_map: None,
+            resolver: Resolver::default(),
             counter_ttl: COUNTER_TTL,
             options: Options::default(),
         };

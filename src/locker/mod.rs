@@ -2,6 +2,8 @@
 
 pub(crate) mod builder;
 mod start;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -9,8 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::Client;
+use tokio::time::Instant;
 
 use crate::acquire::adopt;
+use crate::backend::MIN_FIRST_CONNECT_TIMEOUT;
 use crate::error::Error;
 use crate::guard::LockGuard;
 use crate::in_memory::InMemory;
@@ -84,9 +88,10 @@ impl Locker {
     ///
     /// This method opens two connections, one for the current runtime and one for the watchdog that
     /// renews leases, and waits until both are ready. If the server is slow to respond, it waits
-    /// for up to 5 seconds or [`Builder::command_timeout`], whichever is longer. If the connection
-    /// is refused, it fails immediately. To create a locker without waiting for Redis, use
-    /// [`Builder::connect_lazily`].
+    /// for up to 5 seconds or [`Builder::command_timeout`], whichever is longer. A
+    /// [slow DNS lookup](crate::guide::failures#dns-is-slow-or-down) adds up to 5 seconds. If the
+    /// connection is refused, it fails immediately. To create a locker without waiting for Redis,
+    /// use [`Builder::connect_lazily`].
     ///
     /// The locker reconnects automatically when a connection breaks or stops responding, and when
     /// the server has become a replica. TCP keepalive is enabled and set to 15 s. Proxies that
@@ -847,8 +852,18 @@ impl Locker {
 
     /// Opens the locker's connections and checks that the servers are suitable for locking.
     pub(crate) async fn connected(self) -> Result<Self, Error> {
-        let timeout = self.handle.settings.connect_timeout();
-        match self.handle.connect(timeout).await {
+        let settings = &self.handle.settings;
+        let (began, slow_lookups) = (Instant::now(), settings.resolver.slow_lookups());
+        let mut outcome = self.handle.connect(settings.connect_timeout()).await;
+        // A slow lookup has extended the deadline of a connection that is being opened in the
+        // background (C1), so wait for that connection once more.
+        if outcome.as_ref().is_err_and(|fault| !fault.permanent)
+            && began.elapsed() >= settings.connect_timeout()
+            && settings.resolver.slow_lookups() > slow_lookups
+        {
+            outcome = self.handle.connect(MIN_FIRST_CONNECT_TIMEOUT).await;
+        }
+        match outcome {
             Ok(()) => Ok(self),
             Err(fault) => Err(fault.into_error(None)),
         }

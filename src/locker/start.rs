@@ -70,7 +70,7 @@ impl Builder {
     }
 
     fn one_server_lazily(self, url: &str) -> Result<Locker, Error> {
-        let parts = LockerParts::new(self, Clock::System)?;
+        let parts = LockerParts::for_redis(self)?;
         let info = url::parse(url, &parts.settings.certificates)?;
         parts.start_on_server(info)
     }
@@ -83,7 +83,7 @@ impl Builder {
     ///
     /// Returns the same errors as [`connect_lazily`](Self::connect_lazily).
     pub fn connect_client_lazily(self, client: Client) -> Result<Locker, Error> {
-        let parts = LockerParts::new(self, Clock::System)?;
+        let parts = LockerParts::for_redis(self)?;
         let info = client.get_connection_info().clone();
         let info = url::complete(info, ProtocolVersion::RESP3, &parts.settings.certificates)?;
         parts.start_on_server(info)
@@ -114,7 +114,7 @@ impl Builder {
         self,
         urls: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Result<Locker, Error> {
-        let parts = LockerParts::new(self, Clock::System)?;
+        let parts = LockerParts::for_redis(self)?;
         if parts.settings.options.replicas > 0 {
             let problem = "wait_for_replicas cannot be used with a quorum, which relies on \
                            independent servers instead of replicas";
@@ -162,7 +162,7 @@ impl Builder {
     ) -> Result<Locker, Error> {
         let urls: Vec<_> = urls.into_iter().collect();
         let master = master.as_ref();
-        let parts = LockerParts::new(self, Clock::System)?;
+        let parts = LockerParts::for_redis(self)?;
         let any_has_tls = url::has_tls(master) || urls.iter().any(|url| url::has_tls(url.as_ref()));
         // Certificates only apply to the URLs that use TLS. If none of them does, pass the
         // certificates anyway, so that parsing fails instead of silently ignoring them.
@@ -201,7 +201,7 @@ impl Builder {
         self,
         urls: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Result<Locker, Error> {
-        let parts = LockerParts::new(self, Clock::System)?;
+        let parts = LockerParts::for_redis(self)?;
         let refuse = |problem: &str| Err(Error::invalid(None, problem));
         let mut seeds = Vec::new();
         for url in urls {
@@ -267,11 +267,24 @@ struct LockerParts {
 impl LockerParts {
     /// Validates the builder's settings and creates an empty lock table.
     fn new(builder: Builder, clock: Clock) -> Result<Self, Error> {
+        let mut settings = builder.check()?;
+        settings.resolver.detach();
         Ok(Self {
-            settings: builder.check()?,
+            settings,
             table: Arc::new(LockTable::new(clock.clone())),
             clock,
         })
+    }
+
+    /// Like [`new`](Self::new), but for real servers. Their keys expire in real time, so only our own
+    /// unit tests may pause the clock.
+    fn for_redis(builder: Builder) -> Result<Self, Error> {
+        let clock = if cfg!(test) {
+            Clock::paused_or_system()
+        } else {
+            Clock::System
+        };
+        Self::new(builder, clock)
     }
 
     /// Returns the lock table as the listener for the backend's push notifications.
@@ -286,6 +299,7 @@ impl LockerParts {
             credentials: settings.credentials.clone(),
             tls: Arc::new(Tls::new(&settings.certificates)?),
             address_map: settings.address_map.clone(),
+            resolver: settings.resolver.clone(),
             restart_grace: settings.options.restart_grace.map(RestartGrace::new),
             required_replicas: RequiredReplicas::new(
                 settings.options.replicas,

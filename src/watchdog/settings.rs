@@ -9,6 +9,7 @@ use crate::config::provider::Provider;
 use crate::config::tls::Certificates;
 use crate::types::options::Options;
 use crate::types::value::Owner;
+use crate::util::dns::Resolver;
 
 /// The settings of a locker.
 #[derive(Clone, Debug)]
@@ -20,6 +21,7 @@ pub(crate) struct Settings {
     pub(crate) credentials: Option<Provider<Credentials>>,
     pub(crate) certificates: Certificates,
     pub(crate) address_map: Option<AddressMap>,
+    pub(crate) resolver: Resolver,
     pub(crate) counter_ttl: Duration,
     /// The default options for this locker's locks.
     pub(crate) options: Options,

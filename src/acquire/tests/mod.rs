@@ -22,6 +22,7 @@ use crate::types::kind::Kind;
 use crate::types::options::{COUNTER_TTL, Options};
 use crate::types::value::Owner;
 use crate::util::clock::Clock;
+use crate::util::dns::Resolver;
 use crate::watchdog::{CoreHandle, Settings};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,6 +37,7 @@ fn settings() -> Settings {
         credentials: None,
         certificates: Certificates::default(),
         address_map: None,
+        resolver: Resolver::default(),
         counter_ttl: COUNTER_TTL,
         options: Options::default(),
     }

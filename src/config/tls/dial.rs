@@ -31,7 +31,6 @@ use crate::config::tls::with_rustls::{
     is_certificate_error, parse_name, parse_roots,
 };
 use crate::error::{Cause, Error};
-use crate::util::dns::addresses_of;
 use crate::util::fork::PerProcess;
 use crate::util::thread::run_on_thread;
 
@@ -161,9 +160,12 @@ impl Tls {
 impl Handshake {
     /// Opens the stream for a connection, or returns `None` if redis-rs has to open it. Like
     /// redis-rs, this tries all of the host's addresses concurrently.
-    pub(crate) async fn dial(&self, info: &ConnectionInfo) -> RedisResult<Option<Stream>> {
-        let (Some((tls, config)), ConnectionAddr::TcpTls { host, port, .. }) =
-            (&self.0, info.addr())
+    pub(crate) async fn dial(
+        &self,
+        info: &ConnectionInfo,
+        addresses: &[SocketAddr],
+    ) -> RedisResult<Option<Stream>> {
+        let (Some((tls, config)), ConnectionAddr::TcpTls { host, .. }) = (&self.0, info.addr())
         else {
             return Ok(None);
         };
@@ -171,10 +173,10 @@ impl Handshake {
             (ServerName::IpAddress(_), Some(name)) => name.clone(),
             (name, _) => name.to_owned(),
         };
-        let addresses = addresses_of(host, *port).await?.into_iter();
         let settings = info.tcp_settings();
         let dialled: Vec<_> = addresses
-            .map(|address| Box::pin(tls.dial(config, address, name.clone(), settings)))
+            .iter()
+            .map(|&address| Box::pin(tls.dial(config, address, name.clone(), settings)))
             .collect();
         let (stream, _) = select_ok(dialled).await?;
         Ok(Some(stream))

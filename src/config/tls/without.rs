@@ -1,5 +1,7 @@
 //! Stubs that replace the TLS modules when no TLS feature is enabled.
 
+use std::net::SocketAddr;
+
 use redis::{ConnectionInfo, RedisError, RedisResult};
 use tokio::net::TcpStream;
 
@@ -43,7 +45,11 @@ impl Tls {
 
 #[allow(clippy::unused_async, reason = "as with TLS")]
 impl Handshake {
-    pub(crate) async fn dial(&self, _: &ConnectionInfo) -> RedisResult<Option<Stream>> {
+    pub(crate) async fn dial(
+        &self,
+        _: &ConnectionInfo,
+        _: &[SocketAddr],
+    ) -> RedisResult<Option<Stream>> {
         Ok(None)
     }
 }

@@ -24,6 +24,7 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{COUNTER_TTL, CheckedOptions, Options};
 use crate::types::value::Owner;
+use crate::util::dns::Resolver;
 use crate::watchdog::task::CloseOnExit;
 
 const TTL: Duration = Duration::from_millis(900);
@@ -71,6 +72,7 @@ impl Fixture {
             credentials: None,
             certificates: Certificates::default(),
             address_map: None,
+            resolver: Resolver::default(),
             counter_ttl: COUNTER_TTL,
             options: Options::default(),
         };

@@ -1,4 +1,5 @@
 //! How a locker finds the servers of a deployment.
 
 mod announced;
+mod slow_dns;
 mod urls;

@@ -263,8 +263,21 @@ impl Cluster {
 
     /// Returns the fault to report for a request while there is no slot map.
     fn no_map_fault(&self) -> Fault {
-        let fault = self.fault.lock().clone();
-        fault.unwrap_or_else(|| Fault::no_reply(&self.name, "the cluster has not replied"))
+        self.fault_while_waiting_for(self.seed_connections())
+    }
+
+    /// Returns the fault for a caller that has run out of time while waiting for any of `servers`.
+    fn fault_while_waiting_for(&self, servers: &[Arc<Connections>]) -> Fault {
+        // A lookup that was late in the last refresh may have been answered since.
+        let mut last = self
+            .fault
+            .lock()
+            .clone()
+            .filter(|fault| !fault.is_late_lookup());
+        last.take_if(|fault| fault.permanent)
+            .or_else(|| servers.iter().find_map(|server| server.late_lookup()))
+            .or(last)
+            .unwrap_or_else(|| Fault::no_reply(&self.name, "the cluster has not replied"))
     }
 
     /// Connects to all masters. Succeeds if at least one is reachable and none of them fails with a
@@ -272,12 +285,12 @@ impl Cluster {
     async fn connect(&self, watchdog: &Handle, mut deadline: Instant) -> Result<(), Fault> {
         let servers = self.wait_for_topology(deadline).await?;
         let mut opened = FanOut::new();
-        for (number, connections) in servers.into_iter().enumerate() {
+        for (number, connections) in servers.iter().cloned().enumerate() {
             let watchdog = watchdog.clone();
             let opening = async move { connections.connect(&watchdog, deadline).await };
             opened.push(number, opening);
         }
-        let mut outcome = Err(self.no_map_fault());
+        let mut outcome = Err(None);
         while let Ok(Some((_, connected))) = timeout_at(deadline, opened.next()).await {
             match connected {
                 Ok(()) => {
@@ -285,12 +298,12 @@ impl Cluster {
                     outcome = Ok(());
                 }
                 Err(fault) if fault.permanent => return Err(fault),
-                Err(fault) if outcome.is_err() => outcome = Err(fault),
+                Err(fault) if outcome.is_err() => outcome = Err(Some(fault)),
                 Err(_) => {}
             }
         }
         opened.finish_in_background();
-        outcome
+        outcome.map_err(|fault| fault.unwrap_or_else(|| self.fault_while_waiting_for(&servers)))
     }
 }
 
@@ -377,6 +390,7 @@ mod tests {
     use super::*;
     use crate::backend::Grant;
     use crate::config::tls::{Certificates, Tls};
+    use crate::util::dns::Resolver;
 
     #[derive(Debug)]
     struct NoListener;
@@ -406,6 +420,7 @@ mod tests {
             credentials: None,
             tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
             address_map: None,
+            resolver: Resolver::default(),
             restart_grace: None,
             required_replicas: None,
         };

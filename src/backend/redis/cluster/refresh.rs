@@ -21,6 +21,7 @@ use crate::backend::fan_out::FanOut;
 use crate::backend::redis::cluster::map::SlotMap;
 use crate::backend::redis::cluster::members::Members;
 use crate::backend::redis::cluster::{Cluster, host_of};
+use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::server_error;
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::pool::Connections;
@@ -171,8 +172,7 @@ impl Reports {
 }
 
 /// Fetches the slot map from one server.
-async fn fetch_from(connections: Arc<Connections>, deadline: Instant) -> Result<Report, Fault> {
-    let connection = connections.open(deadline).await?;
+async fn fetch_from(connection: &Connection, deadline: Instant) -> Result<Report, Fault> {
     let mut command = redis::cmd("CLUSTER");
     command.arg("SLOTS");
     let reply = match connection.request(&command, deadline).await {
@@ -196,7 +196,8 @@ async fn fetch_from(connections: Arc<Connections>, deadline: Instant) -> Result<
 /// Fetches the slot map from a master. A master that knows of no slots has left the cluster, so we
 /// close its connections to stop counting it as a live master.
 async fn fetch_from_master(master: Arc<Connections>, deadline: Instant) -> Result<Report, Fault> {
-    let report = fetch_from(Arc::clone(&master), deadline).await?;
+    let connection = master.open(deadline).await?;
+    let report = fetch_from(&connection, deadline).await?;
     if report.slots.covered() == 0 && report.members.is_empty() {
         master.close();
     }
@@ -206,7 +207,15 @@ async fn fetch_from_master(master: Arc<Connections>, deadline: Instant) -> Resul
 /// Fetches the slot map from a seed. Seed connections are not used for anything else, so we close
 /// them afterwards.
 async fn fetch_from_seed(seed: Arc<Connections>, deadline: Instant) -> Result<Report, Fault> {
-    let reply = fetch_from(Arc::clone(&seed), deadline).await;
+    let connection = seed.open(deadline).await?;
+    // Leave the connection to the next refresh, because a new one may need another slow lookup.
+    if Instant::now() >= deadline {
+        return Err(Fault::no_reply(
+            connection.server(),
+            "no connection in time",
+        ));
+    }
+    let reply = fetch_from(&connection, deadline).await;
     seed.close();
     reply
 }

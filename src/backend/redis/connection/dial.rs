@@ -12,7 +12,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::redis::connection::server_error::without_arguments;
 use crate::config::tls::Handshake;
-use crate::util::dns::addresses_of;
 
 /// An open redis-rs connection.
 pub(crate) struct Dialled {
@@ -22,15 +21,16 @@ pub(crate) struct Dialled {
     pub(crate) driver: Option<AbortOnDropHandle<()>>,
 }
 
-/// Opens a connection for requests.
+/// Opens a connection for requests. `addresses` are those of the host in `info`.
 pub(crate) async fn connect(
     info: ConnectionInfo,
+    addresses: &[SocketAddr],
     handshake: &Handshake,
     config: AsyncConnectionConfig,
 ) -> RedisResult<Dialled> {
-    let Some(socket) = handshake.dial(&info).await? else {
+    let Some(socket) = handshake.dial(&info, addresses).await? else {
         let client = Client::open(info)?;
-        let config = config.set_dns_resolver(Resolver);
+        let config = config.set_dns_resolver(KnownAddresses(addresses.to_vec()));
         let opening = client.get_multiplexed_async_connection_with_config(&config);
         return Ok(Dialled {
             stream: opening.await.map_err(without_arguments)?,
@@ -48,48 +48,45 @@ pub(crate) async fn connect(
 /// Opens a connection for subscriptions.
 pub(crate) async fn connect_pubsub(
     info: ConnectionInfo,
+    addresses: &[SocketAddr],
     handshake: &Handshake,
 ) -> RedisResult<PubSub> {
-    match handshake.dial(&info).await? {
+    match handshake.dial(&info, addresses).await? {
         Some(stream) => PubSub::new(info.redis_settings(), stream).await,
-        None => connect_pubsub_via_client(info).await,
+        None => connect_pubsub_via_client(info, addresses).await,
     }
 }
 
 /// Opens a pub/sub connection through a redis-rs `Client`.
 ///
-/// redis-rs does not accept a custom resolver for pub/sub, and its built-in one panics if it cannot
-/// spawn a thread, so we resolve the host first.
-async fn connect_pubsub_via_client(info: ConnectionInfo) -> RedisResult<PubSub> {
+/// redis-rs does not accept a custom resolver for pub/sub, so we give it IP addresses. With TLS, it
+/// needs the host name and repeats the lookup. That panics if it cannot spawn a thread, but our own
+/// lookup has just shown that it can.
+async fn connect_pubsub_via_client(
+    info: ConnectionInfo,
+    addresses: &[SocketAddr],
+) -> RedisResult<PubSub> {
     let open = |info| Box::pin(async { Client::open(info)?.get_async_pubsub().await });
-    match info.addr() {
-        ConnectionAddr::Tcp(host, port) => {
-            let addresses = addresses_of(host, *port).await?.into_iter();
-            let attempts = addresses.map(|address| {
-                let address = ConnectionAddr::Tcp(address.ip().to_string(), *port);
-                open(info.clone().set_addr(address))
-            });
-            let (connection, _) = select_ok(attempts).await?;
-            return Ok(connection);
-        }
-        // The TLS handshake needs the host name, so the result is unused. The lookup only checks
-        // that a thread can be spawned.
-        ConnectionAddr::TcpTls { host, port, .. } => drop(addresses_of(host, *port).await?),
-        _ => {}
+    if !matches!(info.addr(), ConnectionAddr::Tcp(..)) {
+        return open(info).await;
     }
-    open(info).await
+    let attempts = addresses.iter().map(|address| {
+        let address = ConnectionAddr::Tcp(address.ip().to_string(), address.port());
+        open(info.clone().set_addr(address))
+    });
+    let (connection, _) = select_ok(attempts).await?;
+    Ok(connection)
 }
 
-/// A resolver that reports a host with no addresses as an I/O error, so that it is retried (P13).
-/// The redis-rs resolver reports it as a configuration error, which is never retried.
-struct Resolver;
+/// Gives redis-rs the addresses that we have already looked up.
+struct KnownAddresses(Vec<SocketAddr>);
 
-impl AsyncDNSResolver for Resolver {
+impl AsyncDNSResolver for KnownAddresses {
     fn resolve<'a, 'b: 'a>(
         &'a self,
-        host: &'b str,
-        port: u16,
+        _host: &'b str,
+        _port: u16,
     ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
-        Box::pin(async move { Ok(Box::new(addresses_of(host, port).await?.into_iter()) as _) })
+        Box::pin(async move { Ok(Box::new(self.0.iter().copied()) as _) })
     }
 }

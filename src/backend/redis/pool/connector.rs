@@ -21,13 +21,14 @@
 //!
 //! Opening a connection takes three to five round trips, and one more with
 //! `wait_for_replicas`. It is given at least [`MIN_FIRST_CONNECT_TIMEOUT`], even if its callers
-//! have less time.
+//! have less time. Slow DNS [lookups](super::lookups) do not count against that.
 //!
 //! An attempt can hang, for example because its first packet was lost or the credentials provider
 //! is blocking. If an attempt takes much longer than the last successful one, we start another
 //! concurrently and use the result of whichever finishes first. These [`extra_attempts`] are
 //! rate-limited.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -35,7 +36,8 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use redis::{
-    AsyncConnectionConfig, ConnectionInfo, ProtocolVersion, RedisConnectionInfo, RedisError,
+    AsyncConnectionConfig, ConnectionAddr, ConnectionInfo, ProtocolVersion, RedisConnectionInfo,
+    RedisError,
 };
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -52,6 +54,7 @@ use crate::backend::redis::connection::push::{MissingPush, PushReceiver, PushWar
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::pool::auth::{explain_missing_colon, log_in};
 use crate::backend::redis::pool::endpoint::{self, Endpoint};
+use crate::backend::redis::pool::lookups::Lookups;
 use crate::backend::redis::pool::settings::{ConnectOptions, await_provider};
 use crate::backend::redis::pool::subscribe::Publish;
 use crate::backend::redis::pool::{extra_attempts, role, scheme};
@@ -91,6 +94,7 @@ pub(crate) struct Connector {
     pub(super) server: Arc<str>,
     pub(crate) listener: Arc<dyn PushListener>,
     pub(super) options: ConnectOptions,
+    pub(super) lookups: Lookups,
     /// An attempt that takes longer than this is probably hanging. This is `None` until the first
     /// successful connection.
     hang_threshold: Mutex<Option<Duration>>,
@@ -108,6 +112,10 @@ pub(crate) struct Connector {
 struct Target {
     server: Arc<str>,
     info: ConnectionInfo,
+    /// The addresses of the host in `info`.
+    addresses: Vec<SocketAddr>,
+    /// The time that was spent on slow DNS lookups.
+    dns_delay: Duration,
     handshake: Handshake,
     /// When the credentials were requested.
     requested_at: Instant,
@@ -159,6 +167,7 @@ impl Connector {
             info: info.set_tcp_settings(settings),
             endpoint,
             listener,
+            lookups: Lookups::new(&options.resolver),
             options,
             hang_threshold: Mutex::default(),
             resp2_until: Mutex::default(),
@@ -194,14 +203,14 @@ impl Connector {
     /// Opens a connection that is driven by the current runtime.
     pub(super) async fn open(&self) -> Result<Connection, Fault> {
         let began = Instant::now();
-        let deadline = began + self.options.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT);
+        let limit = self.options.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT);
         let mut pause = self
             .hang_threshold
             .lock()
             .unwrap_or(MIN_FIRST_CONNECT_TIMEOUT);
         let mut wait = pause;
         let mut attempts = FuturesUnordered::new();
-        attempts.push(self.attempt(deadline));
+        attempts.push(self.attempt(began + limit));
         loop {
             if let Ok(Some(opened)) = timeout(wait, attempts.next()).await {
                 return opened;
@@ -210,11 +219,12 @@ impl Connector {
                 wait = extra_attempts::INTERVAL;
                 continue;
             }
-            attempts.push(self.attempt(deadline));
+            // This attempt must not time out before the first, which a slow lookup can prolong.
+            attempts.push(self.attempt(Instant::now() + limit));
             pause = pause.max(MAX_ATTEMPT_PAUSE.min(2 * pause));
             // Each hanging attempt holds a socket, and `command_timeout` can be long, so the delay
             // also grows with the elapsed time.
-            pause = pause.max(began.elapsed() / 4);
+            pause = pause.max(began.elapsed().min(limit) / 4);
             wait = pause;
         }
     }
@@ -223,23 +233,24 @@ impl Connector {
     async fn attempt(&self, deadline: Instant) -> Result<Connection, Fault> {
         let began = Instant::now();
         let target = self.target(deadline).await?;
+        let deadline = deadline + target.dns_delay;
         let was_reached = self.was_reached();
         let opening = self.open_and_admit(&target, deadline);
         let opened = if was_reached {
             opening.await
         } else {
-            scheme::check(&target.server, target.info.addr(), deadline, opening).await
+            let (address, resolved) = (target.info.addr(), &target.addresses);
+            scheme::check(&target.server, address, resolved, deadline, opening).await
         };
         let mut fault = match opened {
             Ok(connection) => {
-                *self.hang_threshold.lock() = Some(MIN_HANG_TIME.max(3 * began.elapsed()));
+                let took = began.elapsed().saturating_sub(target.dns_delay);
+                *self.hang_threshold.lock() = Some(MIN_HANG_TIME.max(3 * took));
+                self.lookups.on_connected();
                 return Ok(connection);
             }
-            Err(fault) => fault,
+            Err(fault) => self.on_failure(fault, &target.server, target.info.addr()),
         };
-        if !fault.permanent {
-            self.endpoint.on_unavailable(&target.server);
-        }
         // The provider may lag behind the server, so a rejected login is not immediately final.
         if was_reached && self.options.credentials.is_some() && is_login_refused(&fault) {
             fault.permanent = self.login(&target).on_refusal();
@@ -249,9 +260,16 @@ impl Connector {
         {
             fault = fault.because(explain_missing_colon(reason, &target.info));
         }
-        fault.server =
-            endpoint::describe_server(&*self.endpoint, &target.server, target.info.addr());
         Err(fault)
+    }
+
+    /// Tells the endpoint that an attempt has failed, and adds the origin of the address to the fault.
+    fn on_failure(&self, mut fault: Fault, server: &str, address: &ConnectionAddr) -> Fault {
+        if !fault.permanent {
+            self.endpoint.on_unavailable(server);
+        }
+        fault.server = endpoint::describe_server(&*self.endpoint, server, address);
+        fault
     }
 
     /// Opens a connection, and checks that its server is acceptable.
@@ -306,17 +324,22 @@ impl Connector {
         let given = self.info.redis_settings();
         let settings = self.options.with_credentials(given, &self.server, deadline);
         let info = self.info.clone().set_redis_settings(settings.await?);
-        let (server, info) = match self.endpoint.find(deadline).await? {
-            Some(found) => (found.name, info.set_addr(found.address)),
-            None => (info.addr().to_string().into(), info),
+        let (server, info, dns_delay) = match self.endpoint.find(deadline).await? {
+            Some(found) => (found.name, info.set_addr(found.address), found.dns_delay),
+            None => (info.addr().to_string().into(), info, Duration::ZERO),
         };
+        let deadline = deadline + dns_delay;
         let info = self.options.map_address(&*self.endpoint, info, &server)?;
         let prepared = self.options.tls.prepare(info);
         let prepared = await_provider(prepared, &server, deadline, "no certificate in time");
         let (info, handshake) = prepared.await?;
+        let resolved = self.lookups.resolve(&server, info.addr(), deadline).await;
+        let resolved = resolved.map_err(|fault| self.on_failure(fault, &server, info.addr()))?;
         Ok(Target {
             server,
             info,
+            addresses: resolved.addresses,
+            dns_delay: dns_delay + resolved.delay,
             handshake,
             requested_at,
         })
@@ -458,7 +481,8 @@ impl Connector {
             });
         }
         let info = target.info.clone().set_redis_settings(settings);
-        match timeout_at(deadline, connect(info, &target.handshake, config)).await {
+        let connecting = connect(info, &target.addresses, &target.handshake, config);
+        match timeout_at(deadline, connecting).await {
             Ok(dialled) => Ok(dialled.map(|dialled| {
                 let channel = match self.endpoint.tag() {
                     Some(tag) => new_channel_in_slot_of(&tag),

@@ -5,12 +5,14 @@ use std::fmt;
 use std::future::ready;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
+use std::time::Duration;
 
 use redis::ConnectionAddr;
 use tokio::time::Instant;
 
 use crate::backend::BackendFuture;
 use crate::backend::redis::connection::Connection;
+use crate::error::Fault;
 use crate::util::panic::catch_panic;
 
 /// Chooses the server to connect to. The server can change, for example after a failover.
@@ -20,6 +22,11 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
     /// Returns the server to connect to now, or `None` if the server never changes.
     fn find(&self, _deadline: Instant) -> BackendFuture<'_, Option<FoundServer>> {
         Box::pin(ready(Ok(None)))
+    }
+
+    /// Returns the fault for a DNS lookup that [`find`](Self::find) may be waiting for.
+    fn late_lookup(&self) -> Option<Fault> {
+        None
     }
 
     /// Called when the locker has connected, and the server has passed its checks.
@@ -85,6 +92,8 @@ pub(crate) struct FoundServer {
     pub(crate) address: ConnectionAddr,
     /// The server's name, for messages.
     pub(crate) name: Arc<str>,
+    /// How long finding the server was delayed by a slow DNS lookup.
+    pub(crate) dns_delay: Duration,
 }
 
 /// An endpoint that always points to the same server.

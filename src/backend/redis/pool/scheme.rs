@@ -10,6 +10,7 @@
 
 use std::future::pending;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,6 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::backend::redis::connection::error_class::is_protocol_mismatch;
 use crate::error::{Fault, RefusalReason};
-use crate::util::dns::addresses_of;
 
 /// The scheme is checked if connecting takes longer than this or half the timeout, whichever is
 /// shorter.
@@ -43,13 +43,14 @@ const NOT_REDIS: &str = "the server does not answer as Redis does: is it the rig
 pub(crate) async fn check<T>(
     server: &Arc<str>,
     address: &ConnectionAddr,
+    resolved: &[SocketAddr],
     deadline: Instant,
     opening: impl Future<Output = Result<T, Fault>>,
 ) -> Result<T, Fault> {
     let now = Instant::now();
     let mistake_if_slow = async {
         sleep_until(now + SLOW_CONNECT_THRESHOLD.min((deadline - now) / 2)).await;
-        match detect_wrong_scheme(address).await {
+        match detect_wrong_scheme(address, resolved).await {
             Some(mistake) => mistake,
             None => pending().await,
         }
@@ -62,7 +63,7 @@ pub(crate) async fn check<T>(
         },
         mistake = mistake_if_slow => return Err(refusal(server, mistake, "no answer".to_owned())),
     };
-    match timeout_at(deadline, detect_wrong_scheme(address)).await {
+    match timeout_at(deadline, detect_wrong_scheme(address, resolved)).await {
         Ok(Some(mistake)) => Err(refusal(server, mistake, fault.cause.to_string())),
         _ if fault.permanent => Err(refusal(server, NOT_REDIS, fault.cause.to_string())),
         _ => Err(fault),
@@ -71,16 +72,19 @@ pub(crate) async fn check<T>(
 
 /// Probes with the other protocol. If the reply proves that the URL is wrong, returns a description
 /// of the mistake.
-async fn detect_wrong_scheme(address: &ConnectionAddr) -> Option<&'static str> {
+async fn detect_wrong_scheme(
+    address: &ConnectionAddr,
+    resolved: &[SocketAddr],
+) -> Option<&'static str> {
     match address {
-        ConnectionAddr::Tcp(host, port) => {
-            let reply = first_bytes_of_reply(host, *port, &bad_handshake())
+        ConnectionAddr::Tcp(..) => {
+            let reply = first_bytes_of_reply(resolved, &bad_handshake())
                 .await
                 .ok()?;
             (reply == [ALERT, 3]).then_some(SPEAKS_TLS)
         }
-        ConnectionAddr::TcpTls { host, port, .. } => {
-            let reply = first_bytes_of_reply(host, *port, b"PING\r\n").await.ok()?;
+        ConnectionAddr::TcpTls { .. } => {
+            let reply = first_bytes_of_reply(resolved, b"PING\r\n").await.ok()?;
             // Accept an error as well as `PONG`, since the server may require a password or have
             // too many clients.
             matches!(&reply, b"+P" | b"-N" | b"-D" | b"-E").then_some(SPEAKS_PLAIN_TEXT)
@@ -97,8 +101,8 @@ fn bad_handshake() -> Vec<u8> {
 }
 
 /// Sends a request over a new connection, and returns the first two bytes of the reply.
-async fn first_bytes_of_reply(host: &str, port: u16, request: &[u8]) -> io::Result<[u8; 2]> {
-    let mut stream = TcpStream::connect(&*addresses_of(host, port).await?).await?;
+async fn first_bytes_of_reply(addresses: &[SocketAddr], request: &[u8]) -> io::Result<[u8; 2]> {
+    let mut stream = TcpStream::connect(addresses).await?;
     stream.write_all(request).await?;
     let mut reply = [0; 2];
     stream.read_exact(&mut reply).await?;

@@ -13,6 +13,7 @@ use crate::config::credentials::Credentials;
 use crate::config::provider::Provider;
 use crate::config::tls::Tls;
 use crate::error::{Cause, Fault};
+use crate::util::dns::Resolver;
 
 /// The settings shared by all of a locker's connections.
 #[derive(Clone)]
@@ -24,6 +25,7 @@ pub(crate) struct ConnectOptions {
     pub(crate) tls: Arc<Tls>,
     /// Applied to addresses announced by a cluster or by Sentinel.
     pub(crate) address_map: Option<AddressMap>,
+    pub(crate) resolver: Resolver,
     pub(crate) restart_grace: Option<Arc<RestartGrace>>,
     pub(crate) required_replicas: Option<RequiredReplicas>,
 }

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use redis::aio::PubSub;
 use redis::{
@@ -20,8 +21,11 @@ use crate::backend::redis::connection::error_class::{
 };
 use crate::backend::redis::connection::server_error::{ServerError, without_arguments};
 use crate::backend::redis::pool::auth::explain_missing_colon;
+use crate::backend::redis::pool::lookups::{Lookups, Resolved};
 use crate::backend::redis::pool::scheme;
+use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::server_health::{Access, ServerHealth};
+use crate::backend::timeout::pause_aware_timeout;
 use crate::config::tls::{Handshake, Tls};
 use crate::error::{Fault, RefusalReason};
 
@@ -39,6 +43,7 @@ const STEPS_BEFORE_SWITCH: [&str; 4] = [
 pub(super) struct Sentinel {
     info: ConnectionInfo,
     tls: Arc<Tls>,
+    pub(super) lookups: Lookups,
     pub(super) name: Arc<str>,
     /// Whether the sentinel failed to reply before a round ended. If so, the next round does not
     /// wait for it.
@@ -67,6 +72,8 @@ pub(crate) struct ReportedMaster {
     pub(super) votes: usize,
     /// Whether any of those sentinels has started a failover of this master.
     pub(super) is_failing_over: bool,
+    /// How long the reply was delayed by a slow DNS lookup.
+    pub(super) dns_delay: Duration,
 }
 
 /// The requests that were still pending when a round ended.
@@ -93,13 +100,14 @@ pub(crate) enum QueryError {
 }
 
 impl Sentinel {
-    pub(super) fn new(info: ConnectionInfo, tls: &Arc<Tls>) -> Self {
+    pub(super) fn new(info: ConnectionInfo, options: &ConnectOptions) -> Self {
         let name: Arc<str> = info.addr().to_string().into();
         Self {
             health: ServerHealth::new(Arc::clone(&name)),
             name,
             info,
-            tls: Arc::clone(tls),
+            tls: Arc::clone(&options.tls),
+            lookups: Lookups::new(&options.resolver),
             is_unresponsive: AtomicBool::new(false),
             was_reached: AtomicBool::new(false),
             has_failed_subscription: AtomicBool::new(false),
@@ -139,10 +147,18 @@ impl Sentinel {
         }
     }
 
+    /// Looks up the sentinel's host name for one query or subscription.
+    pub(super) async fn resolve(&self, deadline: Instant) -> Result<Resolved, QueryError> {
+        let resolved = self.lookups.resolve(&self.name, self.info.addr(), deadline);
+        resolved.await.map_err(QueryError::NotReached)
+    }
+
     /// Opens a pub/sub connection.
-    pub(super) async fn connect_pubsub(&self) -> RedisResult<PubSub> {
+    pub(super) async fn connect_pubsub(&self, host: &Resolved) -> RedisResult<PubSub> {
         let (info, handshake) = self.prepare(self.info.clone()).await?;
-        dial::connect_pubsub(info, &handshake).await
+        let connection = dial::connect_pubsub(info, &host.addresses, &handshake).await?;
+        self.lookups.on_connected();
+        Ok(connection)
     }
 
     async fn prepare(&self, info: ConnectionInfo) -> RedisResult<(ConnectionInfo, Handshake)> {
@@ -154,50 +170,60 @@ impl Sentinel {
         matches!(self.info.addr(), ConnectionAddr::TcpTls { .. })
     }
 
-    /// Queries the sentinel for the address of the master named `master`.
+    /// Queries the sentinel for the address of the master named `master`. A slow DNS lookup extends
+    /// the deadline.
     pub(super) async fn query_master(
         &self,
         master: &str,
         deadline: Instant,
     ) -> Result<ReportedMaster, QueryError> {
-        let reply = self.query_unrecorded(master, deadline).await;
-        self.record(reply.as_ref().map(drop));
-        reply
+        let host = self.resolve(deadline).await?;
+        let deadline = deadline + host.delay;
+        let reply = pause_aware_timeout(deadline, self.query_at(&host, master, deadline)).await;
+        reply.unwrap_or(Err(QueryError::TimedOut))
     }
 
-    /// Like [`query_master`](Self::query_master), but does not record the outcome.
-    pub(super) async fn query_unrecorded(
+    async fn query_at(
         &self,
+        host: &Resolved,
         master: &str,
         deadline: Instant,
     ) -> Result<ReportedMaster, QueryError> {
         let request = async {
-            let replies = self.request(master).await;
+            let replies = self.request(host, master).await;
             replies.map_err(|error| fault_of(is_permanent_connect_error(&error), &self.name, error))
         };
         let replies = if self.was_reached.load(Ordering::Relaxed) {
             request.await
         } else {
-            scheme::check(&self.name, self.info.addr(), deadline, request).await
+            scheme::check(
+                &self.name,
+                self.info.addr(),
+                &host.addresses,
+                deadline,
+                request,
+            )
+            .await
         };
         let replies = replies.map_err(QueryError::NotReached)?;
         self.was_reached.store(true, Ordering::Relaxed);
-        self.parse(replies)
+        self.lookups.on_connected();
+        self.parse(replies, host.delay)
     }
 
-    async fn request(&self, master: &str) -> RedisResult<Vec<Value>> {
+    async fn request(&self, host: &Resolved, master: &str) -> RedisResult<Vec<Value>> {
         for _ in 1..MAX_TRIES {
-            match self.request_once(master).await {
+            match self.request_once(host, master).await {
                 // The connection may have closed before we read the TLS alert that rejects a
                 // certificate. Retrying gives us another chance to see the alert.
                 Err(error) if self.has_tls() && error.is_connection_dropped() => {}
                 replies => return replies,
             }
         }
-        self.request_once(master).await
+        self.request_once(host, master).await
     }
 
-    async fn request_once(&self, master: &str) -> RedisResult<Vec<Value>> {
+    async fn request_once(&self, host: &Resolved, master: &str) -> RedisResult<Vec<Value>> {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(None)
             .set_response_timeout(None);
@@ -211,7 +237,7 @@ impl Sentinel {
         }
         let info = self.info.clone().set_redis_settings(without_credentials);
         let (info, handshake) = self.prepare(info).await?;
-        let mut dialled = dial::connect(info, &handshake, config).await?;
+        let mut dialled = dial::connect(info, &host.addresses, &handshake, config).await?;
         let mut pipeline = Pipeline::with_capacity(3);
         let settings = self.info.redis_settings();
         if let Some(password) = settings.password() {
@@ -229,7 +255,11 @@ impl Sentinel {
     }
 
     /// Parses the replies to [`request_once`](Self::request_once).
-    fn parse(&self, replies: Vec<Value>) -> Result<ReportedMaster, QueryError> {
+    fn parse(
+        &self,
+        replies: Vec<Value>,
+        dns_delay: Duration,
+    ) -> Result<ReportedMaster, QueryError> {
         let mut replies = replies.into_iter();
         let mut next_reply = || replies.next().unwrap_or(Value::Nil);
         if self.info.redis_settings().password().is_some() {
@@ -254,6 +284,7 @@ impl Sentinel {
             address: MasterAddress { host, port, epoch },
             votes: 1,
             is_failing_over: step.is_some_and(|step| STEPS_BEFORE_SWITCH.contains(&step)),
+            dns_delay,
         })
     }
 }
@@ -271,6 +302,7 @@ pub(super) fn best(named: Vec<(usize, ReportedMaster)>) -> Option<ReportedMaster
         address: address.clone(),
         votes: votes(address),
         is_failing_over: replies().any(|reply| reply.is_failing_over && reply.address == *address),
+        dns_delay: replies().map(|reply| reply.dns_delay).max()?,
     })
 }
 
@@ -281,6 +313,13 @@ impl QueryError {
             Self::Redis(error) => is_permanent_connect_error(error),
             Self::NotReached(fault) => fault.permanent,
             Self::TimedOut => false,
+        }
+    }
+
+    pub(super) fn is_timeout(&self) -> bool {
+        match self {
+            Self::NotReached(fault) => fault.is_timeout(),
+            other => matches!(other, Self::TimedOut),
         }
     }
 
@@ -324,6 +363,7 @@ mod tests {
             address: address.clone(),
             votes: 1,
             is_failing_over: false,
+            dns_delay: Duration::ZERO,
         });
         let replies = replies.enumerate().collect();
         best(replies).map(|named| named.address.port)

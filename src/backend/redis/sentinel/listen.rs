@@ -10,12 +10,12 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use redis::aio::{PubSubSink, PubSubStream};
 use redis::{Msg, RedisError, Value};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::backend::MIN_FIRST_CONNECT_TIMEOUT;
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::sentinel::Sentinels;
 use crate::backend::redis::sentinel::client::{QueryError, Sentinel};
-use crate::backend::timeout::pause_aware_timeout;
 use crate::util::backoff::Backoff;
 
 /// Published by each sentinel when it switches to a new master.
@@ -60,21 +60,25 @@ async fn listen(sentinels: Arc<Sentinels>) {
     let checks = checks.map(|sentinel| check_while_suspect(&sentinels, sentinel));
     let queries = sentinels.all.iter();
     let queries = queries.map(|sentinel| query_patiently(&sentinels, sentinel));
-    let query_on_hints = async {
-        loop {
-            sentinels.hint.notified().await;
-            // Errors can be ignored, because the next connection attempt runs another round.
-            let _ = sentinels
-                .query_master(Instant::now() + sentinels.command_timeout)
-                .await;
-        }
-    };
     tokio::join!(
         join_all(listeners),
         join_all(checks),
         join_all(queries),
-        query_on_hints
+        query_on_hints(&sentinels)
     );
+}
+
+/// Runs a round after each hint. Hints that arrive during a round share the next one. Never returns.
+async fn query_on_hints(sentinels: &Arc<Sentinels>) {
+    loop {
+        sentinels.hint.notified().await;
+        let this = Arc::clone(sentinels);
+        let deadline = Instant::now() + this.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT);
+        let round = tokio::spawn(async move { this.query_master(deadline).await });
+        // A slow round continues in the background, so that it does not delay the next hint. Errors
+        // can be ignored, because the next connection attempt runs another round.
+        let _ = timeout(sentinels.command_timeout, round).await;
+    }
 }
 
 /// Listens to one sentinel, and subscribes again whenever the subscription fails or is late. Never
@@ -117,9 +121,7 @@ async fn check_while_suspect(sentinels: &Sentinels, sentinel: &Sentinel) {
         if sentinel.is_suspect() {
             let deadline = Instant::now() + sentinels.command_timeout.max(CHECK_INTERVAL);
             let query = sentinel.query_master(&sentinels.master_name, deadline);
-            if pause_aware_timeout(deadline, query).await.is_none() {
-                sentinel.record(Err(&QueryError::TimedOut));
-            }
+            sentinel.record(query.await.as_ref().map(drop));
         }
     }
 }
@@ -136,8 +138,8 @@ async fn query_patiently(sentinels: &Sentinels, sentinel: &Sentinel) {
         }
         let began = Instant::now();
         let deadline = began + PATIENT_QUERY_TIMEOUT;
-        let query = sentinel.query_unrecorded(&sentinels.master_name, deadline);
-        if let Ok(Ok(reply)) = timeout_at(deadline, query).await
+        let query = sentinel.query_master(&sentinels.master_name, deadline);
+        if let Ok(reply) = query.await
             && sentinels
                 .known_epoch()
                 .is_some_and(|known| reply.address.epoch > Some(known))
@@ -169,8 +171,11 @@ async fn try_subscribe(
     sentinels: &Sentinels,
     sentinel: &Sentinel,
 ) -> Result<Subscription, QueryError> {
+    let host = sentinel
+        .resolve(Instant::now() + sentinels.command_timeout)
+        .await?;
     let subscribe = async {
-        let mut connection = sentinel.connect_pubsub().await?;
+        let mut connection = sentinel.connect_pubsub(&host).await?;
         connection.subscribe(SWITCH).await?;
         for channel in [ATTEMPT, PROMOTION] {
             let _ = connection.subscribe(channel).await;
@@ -178,7 +183,8 @@ async fn try_subscribe(
         let (sink, messages) = connection.split();
         Ok(Subscription { sink, messages })
     };
-    let subscribed = timeout(sentinels.command_timeout, subscribe).await;
+    // If redis-rs performs the TLS handshake, it repeats the lookup.
+    let subscribed = timeout(sentinels.command_timeout + host.delay, subscribe).await;
     subscribed.unwrap_or(Err(QueryError::TimedOut))
 }
 

@@ -167,7 +167,7 @@ impl Sentinels {
     ) -> (Arc<Self>, Arc<Connections>) {
         let master_name = deployment.master;
         let template = deployment.template;
-        let sentinel = |info| Arc::new(Sentinel::new(info, &options.tls));
+        let sentinel = |info| Arc::new(Sentinel::new(info, &options));
         let all: Vec<_> = deployment.sentinels.into_iter().map(sentinel).collect();
         let names: Vec<_> = all.iter().map(|sentinel| &*sentinel.name).collect();
         let sentinel_names = format!("the sentinels {}", names.join(", "));
@@ -213,7 +213,10 @@ impl Sentinels {
         if late.outstanding() > 0 {
             tokio::spawn(Arc::clone(self).read_late_replies(began, reply.address.epoch, late));
         }
-        Ok(server)
+        Ok(FoundServer {
+            dns_delay: reply.dns_delay,
+            ..server
+        })
     }
 
     /// Waits for the sentinels that had not replied when the round ended. One of them may be the
@@ -311,6 +314,7 @@ impl Sentinels {
         FoundServer {
             name: format!("{} at {address}", self.master_name).into(),
             address,
+            dns_delay: Duration::ZERO,
         }
     }
 
@@ -353,24 +357,33 @@ impl Sentinels {
             let sentinel = Arc::clone(sentinel);
             let master = Arc::clone(&self.master_name);
             fan_out.push(number, async move {
-                sentinel.query_master(&master, deadline).await
+                let reply = sentinel.query_master(&master, deadline).await;
+                // A round may have had little time, so only `check_while_suspect` records timeouts.
+                if !matches!(reply, Err(QueryError::TimedOut)) {
+                    sentinel.record(reply.as_ref().map(drop));
+                }
+                reply
             });
         }
-        let mut round_ends = deadline;
+        // Until a sentinel has named a master, the round lasts as long as its queries.
+        let mut round_ends = None;
         let mut may_all_be_stale = true;
         let mut named: Vec<(usize, ReportedMaster)> = Vec::new();
         let mut errors: Vec<_> = self.all.iter().map(|_| QueryError::TimedOut).collect();
-        while let Ok(Some((number, reply))) = timeout_at(round_ends, fan_out.next()).await {
-            self.all[number].on_reply();
+        while let Some((number, reply)) = next_reply(&mut fan_out, round_ends).await {
+            match &reply {
+                Err(error) if error.is_timeout() => self.all[number].mark_unresponsive(),
+                _ => self.all[number].on_reply(),
+            }
             match reply {
                 Ok(reply) => {
                     may_all_be_stale &= reply.address.epoch < known_epoch;
                     let wait_until = if may_all_be_stale {
-                        halfway
+                        halfway + reply.dns_delay
                     } else {
                         Instant::now() + WAIT_FOR_OTHER_SENTINELS
                     };
-                    round_ends = round_ends.min(wait_until);
+                    round_ends = Some(wait_until.min(round_ends.unwrap_or(wait_until)));
                     named.push((number, reply));
                 }
                 Err(error) => errors[number] = error,
@@ -404,6 +417,14 @@ impl Sentinels {
     }
 }
 
+/// Waits for the next reply in a round, unless the round ends first.
+async fn next_reply<T>(replies: &mut FanOut<T>, round_ends: Option<Instant>) -> Option<(usize, T)> {
+    match round_ends {
+        Some(end) => timeout_at(end, replies.next()).await.ok()?,
+        None => replies.next().await,
+    }
+}
+
 fn report_stale_master(server: Arc<str>, named: Arc<str>) {
     emit(move || {
         event!(
@@ -426,6 +447,12 @@ impl Endpoint for Arc<Sentinels> {
                 None => self.query_master(deadline).await.map(Some),
             }
         })
+    }
+
+    fn late_lookup(&self) -> Option<Fault> {
+        self.all
+            .iter()
+            .find_map(|sentinel| sentinel.lookups.late_lookup())
     }
 
     fn on_locker_connected(&self) {

@@ -7,6 +7,7 @@ use redis::IntoConnectionInfo;
 use super::*;
 use crate::backend::Grant;
 use crate::config::tls::{Certificates, Tls};
+use crate::util::dns::Resolver;
 
 /// Counts how many times the leases have to be verified on a new server.
 #[derive(Debug, Default)]
@@ -30,6 +31,7 @@ fn sentinels() -> (Arc<Sentinels>, Arc<Connections>, Arc<ServerChanges>) {
         credentials: None,
         tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
         address_map: None,
+        resolver: Resolver::default(),
         restart_grace: None,
         required_replicas: None,
     };
@@ -46,6 +48,7 @@ fn reported(port: u16) -> ReportedMaster {
         address: MasterAddress { host, port, epoch },
         votes: 1,
         is_failing_over: false,
+        dns_delay: Duration::ZERO,
     }
 }
 

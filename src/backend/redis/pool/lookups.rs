@@ -1,0 +1,153 @@
+//! Looks up a server's host name before connecting to it, and tracks whether DNS is to blame for a
+//! connection that is late.
+//!
+//! If the first name server is down or a packet is lost, the C library answers after 5 s, which is
+//! all the time that we allow for connecting. A lookup therefore has its own timeout, and a slow
+//! one does not count against the deadline for connecting. Its answer serves a single attempt, and
+//! is never stored or shared, because the name can move to another server.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use redis::{ConnectionAddr, RedisError};
+use tokio::time::{Instant, sleep};
+
+use crate::backend::redis::connection::error_class::{fault_of, is_permanent_connect_error};
+use crate::backend::timeout::pause_aware_timeout;
+use crate::error::Fault;
+use crate::util::dns::Resolver;
+
+/// A lookup that takes longer than this is slow.
+const SLOW_LOOKUP: Duration = Duration::from_millis(250);
+/// When to start a second lookup, in case a packet of the first one was lost.
+const REPEAT_AFTER: Duration = Duration::from_secs(1);
+/// The timeout for a lookup, unless the deadline for connecting is later.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The lookups for the connections to one server.
+pub(crate) struct Lookups {
+    resolver: Resolver,
+    waiting_for: Mutex<WaitingFor>,
+}
+
+/// The answer to a lookup.
+pub(crate) struct Resolved {
+    /// Only empty for a Unix socket.
+    pub(crate) addresses: Vec<SocketAddr>,
+    /// How much to add to the deadline for connecting. This is zero unless the lookup was slow.
+    pub(crate) delay: Duration,
+}
+
+/// What has kept us from connecting since the last connection was opened.
+enum WaitingFor {
+    Nothing,
+    /// A lookup is late.
+    Dns(Fault),
+    /// A lookup has been answered. Further attempts may have slow lookups, but the server has
+    /// already had its chance.
+    Server,
+}
+
+impl Lookups {
+    pub(crate) fn new(resolver: &Resolver) -> Self {
+        Self {
+            resolver: resolver.clone(),
+            waiting_for: Mutex::new(WaitingFor::Nothing),
+        }
+    }
+
+    /// Resolves `address` for one connection attempt. `server` is its name in errors.
+    pub(crate) async fn resolve(
+        &self,
+        server: &Arc<str>,
+        address: &ConnectionAddr,
+        deadline: Instant,
+    ) -> Result<Resolved, Fault> {
+        let began = Instant::now();
+        let addresses = match address {
+            ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
+                match host.parse::<IpAddr>() {
+                    Ok(ip) => vec![SocketAddr::new(ip, *port)],
+                    Err(_) => self.look_up(server, host, *port, deadline).await?,
+                }
+            }
+            _ => Vec::new(),
+        };
+        *self.waiting_for.lock() = WaitingFor::Server;
+        let took = began.elapsed();
+        let delay = if took < SLOW_LOOKUP {
+            Duration::ZERO
+        } else {
+            took
+        };
+        Ok(Resolved { addresses, delay })
+    }
+
+    pub(crate) fn on_connected(&self) {
+        *self.waiting_for.lock() = WaitingFor::Nothing;
+    }
+
+    /// Returns the fault for a caller that has run out of time, if a lookup is what is late.
+    pub(crate) fn late_lookup(&self) -> Option<Fault> {
+        match &*self.waiting_for.lock() {
+            WaitingFor::Dns(fault) => Some(fault.clone()),
+            WaitingFor::Nothing | WaitingFor::Server => None,
+        }
+    }
+
+    /// Returns `true` if we have found the server's address, but have not connected since.
+    pub(crate) fn is_waiting_for_server(&self) -> bool {
+        matches!(*self.waiting_for.lock(), WaitingFor::Server)
+    }
+
+    async fn look_up(
+        &self,
+        server: &Arc<str>,
+        host: &str,
+        port: u16,
+        deadline: Instant,
+    ) -> Result<Vec<SocketAddr>, Fault> {
+        let began = Instant::now();
+        let late = || Fault::late_lookup(server, host);
+        let repeated = async {
+            sleep(SLOW_LOOKUP).await;
+            self.resolver.count_slow_lookup();
+            self.on_slow_lookup(late());
+            sleep(REPEAT_AFTER - SLOW_LOOKUP).await;
+            self.resolver.addresses_of(host, port).await
+        };
+        let answer = async {
+            tokio::select! {
+                biased;
+                answer = self.resolver.addresses_of(host, port) => answer,
+                Ok(addresses) = repeated => Ok(addresses),
+            }
+        };
+        let fault = match pause_aware_timeout(deadline.max(began + LOOKUP_TIMEOUT), answer).await {
+            Some(Ok(addresses)) => return Ok(addresses),
+            Some(Err(error)) => failed_lookup(server, error),
+            None => late(),
+        };
+        *self.waiting_for.lock() = if began.elapsed() < SLOW_LOOKUP {
+            WaitingFor::Nothing
+        } else {
+            WaitingFor::Dns(late())
+        };
+        Err(fault)
+    }
+
+    fn on_slow_lookup(&self, fault: Fault) {
+        let mut waiting_for = self.waiting_for.lock();
+        if !matches!(*waiting_for, WaitingFor::Server) {
+            *waiting_for = WaitingFor::Dns(fault);
+        }
+    }
+}
+
+fn failed_lookup(server: &Arc<str>, error: io::Error) -> Fault {
+    let error = RedisError::from(error);
+    fault_of(is_permanent_connect_error(&error), server, error)
+}
