@@ -7,8 +7,11 @@
 //! which we compare with the value in Redis.
 
 use std::env;
+use std::time::Duration;
 
 use redlease::{Lock, LockGuard};
+
+use crate::tasks::operator::first_holders;
 
 /// The environment variable that lists the enclosing locks, as a JSON array of `[key, value]` pairs
 /// with the outermost lock first.
@@ -22,14 +25,19 @@ pub(crate) fn held_with(guard: &LockGuard) -> String {
 }
 
 /// Returns how many of the current holders of `lock` are enclosing with_lock processes.
-pub(crate) async fn outer_holders(lock: &Lock, key: &str) -> u64 {
+pub(crate) async fn outer_holders(lock: &Lock, key: &str, wait: Option<Duration>) -> u64 {
     let mut held = outer_locks();
     held.retain(|(outer_key, _)| outer_key == key);
     if held.is_empty() {
         return 0;
     }
+    // A run with a time limit cannot deadlock, and must not exceed that limit because of DNS.
+    let holders = match wait {
+        Some(_) => lock.holders().await,
+        None => first_holders(lock).await,
+    };
     // Ignore errors here. If one persists, the attempt to acquire the lock reports it.
-    let holders = lock.holders().await.unwrap_or_default().holders;
+    let holders = holders.unwrap_or_default().holders;
     let is_outer = |value: &[u8]| held.iter().any(|(_, outer)| outer.as_bytes() == value);
     let outer = holders.iter().filter(|holder| is_outer(&holder.value));
     outer.count() as u64

@@ -1,13 +1,19 @@
 //! The `status`, `list` and `release` subcommands.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
 use redlease::redis::RedisError;
 use redlease::{Error, Holders, Holds, Lock, Locker};
+use tokio::time::{Instant, sleep};
 
 use crate::command_line::arguments::{List, Release, Status};
 use crate::exit::{Failure, REFUSED, check_output, print_diagnostic};
 use crate::output::report::{self, in_one_line, shortened};
+
+/// How much longer to keep asking for the holders after a DNS lookup was late.
+const TIME_FOR_DNS: Duration = Duration::from_secs(9);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 impl Status {
     pub(crate) async fn run(&self) -> Result<(), Failure> {
@@ -83,8 +89,11 @@ impl Release {
             }
             (lock, holders)
         } else {
-            let holders = holders_at_any(&members, &self.key).await;
-            (client.locker.mutex(&*self.key), holders.map_err(explain)?)
+            let lock = client.locker.mutex(&*self.key);
+            // A forced release is not safe to retry, so let a query open its connections.
+            let (holders, _) =
+                tokio::join!(holders_at_any(&members, &self.key), first_holders(&lock));
+            (lock, holders.map_err(explain)?)
         };
         self.check_is_lock(&holders)?;
         if !lock.force_release().await.map_err(explain)? {
@@ -121,7 +130,7 @@ impl Release {
 /// Detects which kind of lock `key` holds, and returns that lock together with its holders.
 async fn find(locker: &Locker, key: &str) -> (Lock, Result<Holders, Error>) {
     let mutex = locker.mutex(key);
-    let holders = mutex.holders().await;
+    let holders = first_holders(&mutex).await;
     if !matches!(holders, Err(Error::Refused { .. })) {
         return (mutex, holders);
     }
@@ -133,6 +142,30 @@ async fn find(locker: &Locker, key: &str) -> (Lock, Result<Holders, Error>) {
     (mutex, holders)
 }
 
+/// Returns the holders of a lock whose locker has not connected yet. A single query times out long
+/// before a slow DNS lookup is answered, but the locker keeps connecting in the background.
+pub(crate) async fn first_holders(lock: &Lock) -> Result<Holders, Error> {
+    let mut holders = lock.holders().await;
+    if holders.as_ref().is_err_and(is_late_lookup) {
+        let deadline = Instant::now() + TIME_FOR_DNS;
+        while matches!(holders, Err(Error::Unavailable { .. })) && Instant::now() < deadline {
+            sleep(RETRY_PAUSE).await;
+            holders = lock.holders().await;
+        }
+    }
+    holders
+}
+
+/// Returns whether `error` means that a DNS lookup has not been answered yet. The library reports
+/// this as an I/O error of kind `WouldBlock`.
+fn is_late_lookup(error: &Error) -> bool {
+    let Error::Unavailable { source, .. } = error else {
+        return false;
+    };
+    let source = source.downcast_ref::<io::Error>();
+    source.is_some_and(|source| source.kind() == io::ErrorKind::WouldBlock)
+}
+
 /// Returns the holders of `key` on every server in a quorum.
 ///
 /// Asking only a majority is not enough. A forced release deletes the key on all servers, so all of
@@ -141,7 +174,7 @@ async fn find(locker: &Locker, key: &str) -> (Lock, Result<Holders, Error>) {
 async fn holders_at_any(members: &[Locker], key: &str) -> Result<Holders, Error> {
     let mut all = Holders::default();
     for member in members {
-        let found = match member.mutex(key).holders().await {
+        let found = match first_holders(&member.mutex(key)).await {
             Ok(found) => found,
             Err(error) if is_wrong_type(&error) => return Err(error),
             // Skip this server. The release will fail there too, and it only needs a majority.

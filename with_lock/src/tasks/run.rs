@@ -130,7 +130,7 @@ impl Run {
         self.log_verbose(|| format!("lock {:?}: acquiring the lock", self.key));
         // If an enclosing with_lock holds this lock, waiting for it would deadlock. Still try once,
         // because a reader can share the lock with an outer reader unless a writer is queued.
-        let outer_holders = nested::outer_holders(lock, &self.key).await;
+        let outer_holders = nested::outer_holders(lock, &self.key, self.wait).await;
         let is_nested = outer_holders > 0 && outer_holders >= self.permits.unwrap_or(1);
         let acquiring = async {
             match self.wait {

@@ -53,19 +53,6 @@ pub(crate) fn write_script(path: &Path, text: &str) {
     assert!(command.arg(path).arg(text).status().unwrap().success());
 }
 
-/// Compiles C code into a library for `LD_PRELOAD`, using the compiler that Rust links with.
-#[cfg(all(target_os = "linux", target_env = "gnu"))]
-pub(crate) fn shared_library(folder: &Path, code: &str) -> std::path::PathBuf {
-    let (source, library) = (folder.join("preload.c"), folder.join("preload.so"));
-    fs::write(&source, code).unwrap();
-    let mut compiler = Command::new("cc");
-    compiler.args(["-shared", "-fPIC", "-o"]);
-    let status = compiler.arg(&library).arg(&source).status();
-    let status = status.expect("the C compiler `cc` should be installed");
-    assert!(status.success());
-    library
-}
-
 /// Under `nohup` or in the background, the tests ignore some signals, and their children would
 /// inherit that. A no-op handler has the same effect on the tests, but is not inherited.
 fn stop_inheriting_ignored_signals() {

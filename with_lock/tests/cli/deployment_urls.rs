@@ -5,7 +5,7 @@ use testkit::{Cluster, ClusterOptions, MASTER, SentinelOptions, Sentinels, Serve
 use crate::common::{End, end_of, keys_left, with_lock};
 
 /// Returns the hosts and ports of `urls`, separated by commas.
-fn hosts(urls: &[String]) -> String {
+pub(crate) fn hosts(urls: &[String]) -> String {
     let hosts = urls.iter().filter_map(|url| url.split('/').nth(2));
     hosts.collect::<Vec<_>>().join(",")
 }

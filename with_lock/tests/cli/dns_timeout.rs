@@ -1,4 +1,4 @@
-//! DNS lookups that hang.
+//! DNS lookups that are slow or hang.
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 
@@ -6,9 +6,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use testkit::Server;
+use testkit::{Cluster, MASTER, SLOW_LOCALHOST, Sentinels, Server, Servers, shared_library};
 
-use crate::common::{Running, shared_library, with_lock};
+use crate::common::{PROGRAM, Running, with_lock};
+use crate::deployment_urls::hosts;
 
 /// The C library waits this long for the first name server alone.
 const RESOLVER: Duration = Duration::from_secs(5);
@@ -42,6 +43,10 @@ fn the_wait_limit_applies_while_dns_hangs() {
     let end = start_with_hanging_dns(folder.path(), "--wait 1s job -- true").end();
     assert_eq!(end.code, Some(69), "{end:?}");
     assert!(
+        end.stderr.contains("DNS lookup of redis.invalid"),
+        "{end:?}"
+    );
+    assert!(
         begun.elapsed() < RESOLVER,
         "with_lock should exit before DNS times out, but took {:?}",
         begun.elapsed()
@@ -60,4 +65,40 @@ fn a_signal_ends_the_wait_while_dns_hangs() {
         "with_lock should exit before DNS times out, but took {:?}",
         begun.elapsed()
     );
+}
+
+#[test]
+fn each_task_works_on_each_deployment_while_dns_is_slow() {
+    let folder = tempfile::tempdir().unwrap();
+    let library = shared_library(folder.path(), SLOW_LOCALHOST);
+    let (servers, set, cluster) = (
+        Servers::start(3),
+        Sentinels::start(),
+        Cluster::three_masters(),
+    );
+    let urls = [
+        servers.0[0].url(),
+        format!("redis+quorum://{}/1", hosts(&servers.urls())),
+        format!("redis+sentinel://{}/{MASTER}", hosts(&set.urls())),
+        format!("redis+cluster://{}", hosts(&cluster.urls())),
+    ];
+    let mut runs = Vec::new();
+    for url in urls.map(|url| url.replace("127.0.0.1", "localhost")) {
+        for (line, code) in [
+            ("--no-wait job -- true", 0),
+            ("status job", 0),
+            ("list job", 0),
+            ("release --force other", 0),
+            // The inner run has to notice the outer one, or it would wait forever.
+            (&format!("nested -- {PROGRAM} nested -- true"), 64),
+        ] {
+            let mut command = with_lock(&servers.0[0], line);
+            command.env("REDIS_URL", &url).env("LD_PRELOAD", &library);
+            runs.push((Running::start(&mut command), code, format!("{url} {line}")));
+        }
+    }
+    for (running, code, case) in runs {
+        let end = running.end();
+        assert_eq!(end.code, Some(code), "{case}: {end:?}");
+    }
 }

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Signal, kill_process};
 use testkit::{Server, eventually_blocking};
 
-use crate::common::{Running, as_pid, ask, lives, shared_library, state, with_lock};
+use crate::common::{Running, as_pid, ask, lives, state, with_lock};
 
 /// Replaces the C library's `open64`. If `./proc/PID/stat` exists, opening `/proc/PID/stat` takes
 /// 100 ms, and appends the name of the program to the file `delays`.
@@ -59,7 +59,7 @@ impl Scene {
         let server = Server::start();
         let folder = server.folder();
         let mut command = with_lock(&server, &format!("{options} job -- bash -c"));
-        command.env("LD_PRELOAD", shared_library(folder, SLOW_OPEN));
+        command.env("LD_PRELOAD", testkit::shared_library(folder, SLOW_OPEN));
         let mut running = Running::start(command.arg(script).current_dir(folder));
         let job = running.line();
         Self {
