@@ -177,7 +177,7 @@ async fn close_ends_the_retries_of_into_lease() {
 /// waits for a call.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
-async fn patient_locker(server: &Server) -> Locker {
+async fn lenient_locker(server: &Server) -> Locker {
     let builder = Locker::builder().command_timeout(DEADLINE).ttl(TTL);
     builder.connect(server.url()).await.unwrap()
 }
@@ -186,7 +186,7 @@ async fn patient_locker(server: &Server) -> Locker {
 async fn close_succeeds_despite_an_unpolled_waiter_for_permits() {
     let server = Server::start();
     in_both_apis(async |api| {
-        let locker = patient_locker(&server).await;
+        let locker = lenient_locker(&server).await;
         let permit = locker.permit(unique_key(), 1);
         let _guard = permit.lock().await.unwrap();
         let mut parked = Box::pin(permit.lock());
@@ -203,7 +203,7 @@ async fn close_succeeds_despite_an_unpolled_waiter_for_permits() {
 async fn close_releases_locks_granted_to_unpolled_calls() {
     let server = Server::start();
     in_both_apis(async |api| {
-        let locker = patient_locker(&server).await;
+        let locker = lenient_locker(&server).await;
         let locks = [
             locker.mutex(unique_key()),
             locker.reader(unique_key()),

@@ -19,7 +19,7 @@ const TTL: Duration = Duration::from_secs(600);
 const SHORT_TTL: Duration = Duration::from_secs(3);
 
 /// Returns a builder with limits so generous that a busy machine does not count as an outage.
-fn patient_builder() -> redlease::Builder {
+fn lenient_builder() -> redlease::Builder {
     let builder = Locker::builder().command_timeout(DEADLINE);
     builder.outage_limit(DEADLINE).ttl(TTL)
 }
@@ -52,7 +52,7 @@ where
     /// One guard per task, plus the queued and in-flight releases, with room to spare.
     const MAX_TAKEN: usize = 5_000;
     let server = Server::start();
-    let locker = patient_builder().connect(server.url()).await.unwrap();
+    let locker = lenient_builder().connect(server.url()).await.unwrap();
     let held = (0..20).map(|number| locker.mutex(format!("held:{number}")).ttl(SHORT_TTL));
     let held = hold(held).await;
     let end = Instant::now() + SHORT_TTL;
@@ -101,7 +101,7 @@ async fn the_cleanup_backlog_of_cancelled_calls_is_bounded() {
     /// One cleanup per task, plus the queued and in-flight ones, with room to spare.
     const MAX_BACKLOG: usize = 10_000;
     let server = Server::start();
-    let locker = patient_builder().connect(server.url()).await.unwrap();
+    let locker = lenient_builder().connect(server.url()).await.unwrap();
     let metrics = tokio::runtime::Handle::current().metrics();
     let end = Instant::now() + SHORT_TTL;
     let tasks = (0..TASKS).map(|_| {
@@ -140,7 +140,7 @@ async fn p10_other_leases_survive_many_tasks_cancelling_calls() {
 async fn p10_a_connection_accepts_any_number_of_requests_at_their_first_poll() {
     const CALLS: usize = 5_000;
     let server = Server::start();
-    let locker = patient_builder().connect(server.url()).await.unwrap();
+    let locker = lenient_builder().connect(server.url()).await.unwrap();
     // Load the script, so that a single poll is enough to get a grant.
     let first = locker.writer("first").lock().await.unwrap();
     first.unlock().await.unwrap();
@@ -191,7 +191,7 @@ fn other_leases_survive_many_threads_making_blocking_calls() {
 async fn many_releases_share_a_request() {
     const KEYS: usize = 640;
     let server = Server::start();
-    let locker = patient_builder().connect(server.url()).await.unwrap();
+    let locker = lenient_builder().connect(server.url()).await.unwrap();
     // Use a single guard, so that all releases are queued at the same time.
     let guard = locker.all((0..KEYS).map(|_| new_name())).lock().await;
     let before = server.calls("del");
@@ -206,8 +206,8 @@ async fn p6_locks_dropped_together_are_each_released_according_to_their_state() 
     let server = Server::start();
     // Without notifications, the guards do not know which keys were taken away.
     let url = format!("{}?protocol=resp2", server.url());
-    let locker = patient_builder().connect(url).await.unwrap();
-    let other = patient_builder().connect(server.url()).await.unwrap();
+    let locker = lenient_builder().connect(url).await.unwrap();
+    let other = lenient_builder().connect(server.url()).await.unwrap();
     let locks = [
         locker.mutex("stolen"),
         locker.mutex("retyped"),
@@ -243,7 +243,7 @@ async fn p6_locks_dropped_together_are_each_released_according_to_their_state() 
 async fn releases_are_sent_individually_if_a_script_with_many_keys_is_refused() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = patient_builder().connect(proxy.url()).await.unwrap();
+    let locker = lenient_builder().connect(proxy.url()).await.unwrap();
     let guards = hold_new(&locker, 300).await;
     proxy.set_filter(|words| {
         let is_script = words[0].to_uppercase().starts_with("EVAL");
@@ -259,7 +259,7 @@ async fn releases_are_sent_individually_if_a_script_with_many_keys_is_refused() 
 async fn p13_guards_that_are_dropped_in_an_outage_are_released_after_it() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = patient_builder().connect(proxy.url()).await.unwrap();
+    let locker = lenient_builder().connect(proxy.url()).await.unwrap();
     let held = locker.mutex("held").lock().await.unwrap();
     let guards = hold_new(&locker, 3_000).await;
     proxy.refuse();
@@ -287,7 +287,7 @@ async fn p9_a_master_that_hangs_does_not_hold_up_the_releases_at_other_masters()
         ..ClusterOptions::default()
     });
     // Make sure that no request to the hanging master times out during the test.
-    let builder = patient_builder().command_timeout(4 * DEADLINE);
+    let builder = lenient_builder().command_timeout(4 * DEADLINE);
     let locker = builder.cluster(cluster.urls()).await.unwrap();
     // That master gets more releases than are allowed to be in flight.
     let guards = hold_new(&locker, 4_000).await;
@@ -309,7 +309,7 @@ async fn p9_a_master_that_hangs_does_not_hold_up_the_releases_at_other_masters()
 #[tokio::test]
 async fn many_dropped_guards_are_released_at_every_server_of_a_quorum() {
     let servers = Servers::start(3);
-    let locker = patient_builder().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     drop(hold_new(&locker, 1_500).await);
     let are_gone = || servers.0.iter().all(|server| taken(server) == 0);
     eventually("the dropped guards' keys are deleted", are_gone).await;

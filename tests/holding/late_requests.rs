@@ -21,7 +21,7 @@ const CALLER: usize = 0;
 const WATCHDOG: usize = 1;
 
 /// Returns a locker whose requests do not time out while a test delays them.
-async fn patient_locker(proxy: &Proxy) -> Locker {
+async fn lenient_locker(proxy: &Proxy) -> Locker {
     let builder = Locker::builder().command_timeout(DEADLINE).ttl(TTL);
     builder.connect(proxy.url()).await.unwrap()
 }
@@ -41,7 +41,7 @@ async fn end_during_a_renewal<T>(
     end: impl AsyncFnOnce(LockGuard) -> Result<T, Error>,
 ) -> Result<T, Error> {
     let proxy = Proxy::in_front_of(server.port);
-    let locker = patient_locker(&proxy).await;
+    let locker = lenient_locker(&proxy).await;
     let lock = new_lock(&locker)
         .renew_every(Duration::from_millis(20))
         .hold_at_least(Duration::from_millis(1));
@@ -138,7 +138,7 @@ async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
 async fn p10_an_acquire_that_runs_after_its_connection_was_closed_is_undone() {
     let servers = [Server::start()];
     let proxies = [Proxy::in_front_of(servers[0].port)];
-    let locker = patient_locker(&proxies[0]).await;
+    let locker = lenient_locker(&proxies[0]).await;
     acquire_late(&locker, &servers, &proxies).await;
 }
 
@@ -160,7 +160,7 @@ async fn p9_a_cancelled_renewal_that_runs_late_does_not_extend_unlock_after() {
     let server = Server::start();
     let cases = [MUTEX, WRITER, TWO_KEYS].map(async |new_lock| {
         let proxy = Proxy::in_front_of(server.port);
-        let locker = patient_locker(&proxy).await;
+        let locker = lenient_locker(&proxy).await;
         let lock = new_lock(&locker);
         let guard = lock.lock().await.unwrap();
         // Load the script.
@@ -213,7 +213,7 @@ async fn p9_a_timed_out_renewal_that_runs_late_does_not_extend_unlock_after() {
 async fn p9_a_cancelled_renewal_does_not_keep_the_lock_if_the_reply_to_unlock_after_is_late() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = patient_locker(&proxy).await;
+    let locker = lenient_locker(&proxy).await;
     let lock = MUTEX(&locker).ttl(TTL);
     // Load the scripts.
     let first = MUTEX(&locker).lock().await.unwrap();

@@ -154,7 +154,9 @@ impl Deployment for Quorum {
     }
 
     async fn locker(&self) -> Result<Locker, Error> {
-        patient().quorum(self.0.0.iter().map(url_of_ann)).await
+        lenient_builder()
+            .quorum(self.0.0.iter().map(url_of_ann))
+            .await
     }
 }
 
@@ -213,7 +215,7 @@ impl Deployment for Nodes {
     }
 
     async fn locker(&self) -> Result<Locker, Error> {
-        patient()
+        lenient_builder()
             .cluster(self.cluster.nodes.iter().map(url_of_ann))
             .await
     }
@@ -324,19 +326,19 @@ impl Deployment for Watched {
             false => sentinel.url(),
         };
         let sentinels = self.set.sentinels.iter().map(url);
-        patient()
+        lenient_builder()
             .sentinel(sentinels, format!("redis://ann:pw@{MASTER}/"))
             .await
     }
 }
 
 /// Returns a builder with a timeout that is long enough for a busy machine.
-fn patient() -> Builder {
+fn lenient_builder() -> Builder {
     Locker::builder().command_timeout(DEADLINE / 3)
 }
 
 async fn connect_as_ann(server: &Server) -> Result<Locker, Error> {
-    patient().connect(url_of_ann(server)).await
+    lenient_builder().connect(url_of_ann(server)).await
 }
 
 /// Waits until the longest queue for the lock on any of the servers has `count` waiters.
@@ -818,7 +820,7 @@ async fn a_server_that_refuses_keyless_scripts_works_with_and_without_probe_keys
     for missing in ["", PROBES] {
         set_acl_rule(&server, &rule("One server"), missing);
         let url = proxy.url().replace("//", "//ann:pw@");
-        let locker = patient().connect(url).await.expect(missing);
+        let locker = lenient_builder().connect(url).await.expect(missing);
         let guard = locker.mutex(KEY).lock().await.unwrap();
         guard.unlock().await.unwrap();
     }
@@ -917,7 +919,7 @@ async fn connecting_succeeds_despite_temporary_server_errors() {
 }
 
 async fn connect_as_default(server: &Server) -> Result<Locker, Error> {
-    patient().connect(server.url()).await
+    lenient_builder().connect(server.url()).await
 }
 
 /// Revokes a permission while the locker is in use.

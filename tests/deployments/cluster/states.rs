@@ -103,10 +103,10 @@ async fn acquires_and_releases_survive_a_brief_clusterdown() {
             info.contains("cluster_state:ok")
         };
         // Allow enough time for the nodes to agree.
-        let patient = Locker::builder()
+        let builder = Locker::builder()
             .command_timeout(DEADLINE)
             .outage_limit(DEADLINE);
-        let locker = patient.cluster(cluster.urls()).await.unwrap();
+        let locker = builder.cluster(cluster.urls()).await.unwrap();
         let (dropped, released, wanted) = (cluster.key_at(0), cluster.key_at(0), cluster.key_at(0));
         let lock = |key: &str| locker.mutex(key).ttl(TTL);
         let dropped_guard = lock(&dropped).lock().await.unwrap();

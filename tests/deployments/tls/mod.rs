@@ -42,12 +42,12 @@ macro_rules! server {
 
 /// Returns a builder that tolerates a slow machine. An unoptimised build is slow to load the
 /// system's root certificates.
-pub(crate) fn patient() -> Builder {
+pub(crate) fn lenient_builder() -> Builder {
     Locker::builder().command_timeout(DEADLINE)
 }
 
 pub(crate) fn trusting(authority: &Authority) -> Builder {
-    patient().root_certificates(authority.root())
+    lenient_builder().root_certificates(authority.root())
 }
 
 pub(crate) fn with_client(builder: Builder, identity: &Identity) -> Builder {
@@ -162,7 +162,7 @@ async fn a_server_certificate_from_an_unknown_ca_is_refused() {
     let server = server!(Tls::new(&authority, authority.server()));
     let why = "`root_certificates`: invalid peer certificate";
     assert_refused(trusting(&other), &server.tls_url(), why).await;
-    assert_refused(patient(), &server.tls_url(), why).await;
+    assert_refused(lenient_builder(), &server.tls_url(), why).await;
 }
 
 #[tokio::test]
@@ -221,7 +221,7 @@ async fn a_plain_url_for_a_tls_server_is_refused_with_a_hint() {
         let url = server.tls_url().replace("rediss://", "redis://");
         let with_password = url.replace("redis://", "redis://:pw@");
         for url in [&url, &format!("{url}?protocol=resp2"), &with_password] {
-            assert_refused(patient(), url, "rediss:// rather than redis://?").await;
+            assert_refused(lenient_builder(), url, "rediss:// rather than redis://?").await;
         }
     }
 }
@@ -308,7 +308,7 @@ async fn a_quorum_works_over_tls() {
     guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
 
-    let error = patient()
+    let error = lenient_builder()
         .quorum(&urls)
         .await
         .expect_err("an untrusted server certificate should be refused");
@@ -335,14 +335,14 @@ async fn a_user_supplied_client_keeps_its_certificates() {
     };
     let own = Client::build_with_tls(server.tls_url(), certificates).unwrap();
     let bare = Client::open(server.tls_url()).unwrap();
-    let named = patient().certificate_name("redis.example");
+    let named = lenient_builder().certificate_name("redis.example");
     let error = named.connect_client(own.clone()).await;
     let error = error
         .expect_err("certificate_name should be rejected for a client with its own certificates");
     assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
     let builder = with_client(trusting(&authority), &identity);
     for locker in [
-        patient().connect_client(own).await,
+        lenient_builder().connect_client(own).await,
         builder.connect_client(bare.clone()).await,
     ] {
         let guard = locker
@@ -352,7 +352,7 @@ async fn a_user_supplied_client_keeps_its_certificates() {
             .await;
         guard.unwrap().unlock().await.unwrap();
     }
-    let error = patient().connect_client(bare).await;
+    let error = lenient_builder().connect_client(bare).await;
     assert_refusal_mentions(
         &error.expect_err("an untrusted server certificate should be refused"),
         "invalid peer certificate",

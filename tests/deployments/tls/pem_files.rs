@@ -11,7 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use testkit::{Identity, Server, Tls};
 
-use crate::tls::patient;
+use crate::tls::lenient_builder;
 
 /// Converts a file's text to the bytes that are saved.
 type Saving = fn(&str) -> Vec<u8>;
@@ -77,7 +77,7 @@ async fn a_pem_works_however_an_editor_or_a_shell_saved_it() {
     for (name, save) in savings {
         // Concatenate the files as `cat` would. The relevant CA is not the first one.
         let bundle = [save(&other.root()), save(&authority.root())].concat();
-        let builder = patient().root_certificates(bundle);
+        let builder = lenient_builder().root_certificates(bundle);
         let (certificate, key) = (save(&client.certificate_pem()), save(&client.key_pem()));
         let builder = builder.client_certificate(certificate, key);
         if let Err(error) = builder.connect(server.tls_url()).await {
@@ -87,7 +87,7 @@ async fn a_pem_works_however_an_editor_or_a_shell_saved_it() {
     assert_eq!(failures, [""; 0]);
 
     let both = client.key_pem() + &client.certificate_pem();
-    let builder = patient().root_certificates(authority.root());
+    let builder = lenient_builder().root_certificates(authority.root());
     let builder = builder.client_certificate(both.clone(), both);
     builder
         .connect(server.tls_url())
@@ -102,7 +102,7 @@ async fn an_authority_that_is_commented_out_is_not_trusted() {
         return;
     };
     let bundle = format!("{}# {}", other.root(), authority.root());
-    let builder = patient().root_certificates(bundle);
+    let builder = lenient_builder().root_certificates(bundle);
     let error = builder.connect(server.tls_url()).await.unwrap_err();
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
 }
@@ -114,8 +114,9 @@ fn an_unusable_file_is_rejected_with_the_cause_and_a_fix() {
     let (certificate, key) = (client.certificate_pem(), client.key_pem());
     let certificate_der = CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap();
     let key_der = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
-    let roots = |pem: &[u8]| patient().root_certificates(pem);
-    let pair = |certificate: &[u8], key: &[u8]| patient().client_certificate(certificate, key);
+    let roots = |pem: &[u8]| lenient_builder().root_certificates(pem);
+    let pair =
+        |certificate: &[u8], key: &[u8]| lenient_builder().client_certificate(certificate, key);
     let with_key = |key: &[u8]| pair(certificate.as_bytes(), key);
     let with_certificate = |certificate: &[u8]| pair(certificate, key.as_bytes());
 
@@ -190,7 +191,7 @@ async fn a_version_1_server_certificate_is_refused_with_a_fix() {
     let Some(server) = Server::with_tls(Tls::new(&authority, identity)) else {
         return;
     };
-    let builder = patient().root_certificates(authority.root());
+    let builder = lenient_builder().root_certificates(authority.root());
     let error = builder.connect(server.tls_url()).await.unwrap_err();
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
     let source = error
@@ -228,11 +229,14 @@ async fn no_error_shows_a_part_of_a_private_key() {
         .iter()
         .flat_map(|save| urls.iter().map(move |url| (save, url)))
     {
-        let (key, trusting) = (save(&key), patient().root_certificates(authority.root()));
+        let (key, trusting) = (
+            save(&key),
+            lenient_builder().root_certificates(authority.root()),
+        );
         let files = (certificate.clone(), key.clone());
         let provider = move || std::future::ready(Ok::<_, io::Error>(files.clone()));
         for builder in [
-            patient().root_certificates(&*key),
+            lenient_builder().root_certificates(&*key),
             trusting.clone().client_certificate(&*certificate, &*key),
             trusting.clone().client_certificate(&*key, &*certificate),
             trusting.client_certificate_from(provider),
