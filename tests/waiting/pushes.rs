@@ -3,9 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use redlease::{LockGuard, LostReason, blocking};
+use redlease::{LockGuard, Locker, LostReason, blocking};
 use testkit::*;
-use tokio::time::sleep;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::{advance, pause, sleep};
 
 use crate::common::waiters::*;
 
@@ -14,7 +15,8 @@ const SOON: Duration = Duration::from_millis(500);
 /// A busy machine may occasionally miss [`SOON`], but a waiter that relies on heartbeats alone
 /// misses it every time.
 const ATTEMPTS: usize = 5;
-/// Long enough that no renewal is due within [`DEADLINE`], so only a push can reveal a change.
+/// Long enough that no renewal is due within [`DEADLINE`]. After the watchdog's first check of a
+/// key, only a push can then reveal a change.
 const TTL: Duration = Duration::from_secs(600);
 
 /// Waits until a waiter has just sent a heartbeat, so that the next one is a full interval away.
@@ -115,7 +117,24 @@ async fn expect_loss(server: &Server, guard: LockGuard, theft: Theft) {
 }
 
 #[tokio::test]
-async fn p4_a_theft_cancels_the_token_immediately() {
+async fn p4_a_push_reveals_a_theft_after_the_first_check() {
+    let Some(server) = Server::with_command("HELLO") else {
+        return;
+    };
+    let locker = connect(&server).await;
+    for theft in THEFTS {
+        let before = server.calls("pttl");
+        let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
+        eventually("the watchdog has run its first check of the key", || {
+            server.calls("pttl") > before
+        })
+        .await;
+        expect_loss(&server, guard, theft).await;
+    }
+}
+
+#[tokio::test]
+async fn p4_the_first_check_reveals_a_theft_right_after_the_acquire() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -380,8 +399,49 @@ async fn a_harmless_change_to_the_key_causes_one_check_and_no_loss() {
     assert!(!guard.is_lost());
 }
 
+/// Pauses this runtime's clock, and returns whether the task finishes within `limit` on that clock.
+/// The limit is stretched over [`DEADLINE`] of real time, so timers count but slow I/O hardly does.
+async fn finishes_in_slow_motion(task: &JoinHandle<LockGuard>, limit: Duration) -> bool {
+    const STEPS: u32 = 500;
+    pause();
+    for _ in 0..STEPS {
+        if task.is_finished() {
+            return true;
+        }
+        advance(limit / STEPS).await;
+        // A paused clock does not jump to the next timer while a blocking task runs.
+        let real_wait = spawn_blocking(|| std::thread::sleep(DEADLINE / STEPS));
+        real_wait.await.unwrap();
+    }
+    task.is_finished()
+}
+
 #[tokio::test]
-async fn p11_a_waiter_gets_a_free_lock_although_its_connections_keep_being_killed() {
+async fn p11_a_waiter_whose_connection_is_killed_retries_before_its_next_heartbeat() {
+    let Some(server) = Server::with_command("HELLO") else {
+        return;
+    };
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let locker = builder.connect(server.url()).await.unwrap();
+    let key = unique_key();
+    let () = server.command(&["SET", &key, "foreign"]);
+    let waiter = queue(&server, &locker.mutex(&key).ttl(TTL), 1).await;
+    wait_for_heartbeat(&server).await;
+    // These commands block the waiter's thread, so it cannot reconnect in time to get a push.
+    for kind in ["normal", "pubsub"] {
+        let () = server.command(&["CLIENT", "KILL", "TYPE", kind]);
+    }
+    let () = server.command(&["DEL", &key]);
+    assert!(
+        finishes_in_slow_motion(&waiter, SOON).await,
+        "the waiter should get the lock within {SOON:?} of losing its connection"
+    );
+    let guard = waiter.await.unwrap();
+    assert_eq!(server.get(&key).as_deref(), Some(guard.value()));
+}
+
+#[tokio::test]
+async fn p13_a_waiter_gets_a_free_lock_although_its_connections_keep_being_killed() {
     let server = Server::start();
     let locker = connect(&server).await;
     let held = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
