@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use redlease::{LockGuard, Locker, LostReason};
+use redlease::{Locker, LostReason};
 use testkit::*;
 use tokio::time::timeout;
 
@@ -214,32 +214,33 @@ async fn without_handover_every_acquire_goes_through_redis() {
     assert!(scripts(&server) - before >= 2 * log.len() as u64 - 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_passes_the_lock_on_after_its_handover_window() {
+#[tokio::test]
+async fn p11_the_first_release_after_the_handover_window_goes_to_another_process() {
+    const WINDOW: Duration = Duration::from_millis(10);
     let server = Server::start();
-    let (busy, foreign) = (connect(&server).await, connect(&server).await);
-    let key = unique_key();
-    let over = Arc::new(AtomicBool::new(false));
-    let tasks: Vec<_> = (0..8)
-        .map(|_| {
-            let (lock, over) = (busy.mutex(&key).ttl(TTL), Arc::clone(&over));
-            tokio::spawn(async move {
-                while !over.load(Ordering::SeqCst) {
-                    drop(lock.lock().await.unwrap());
-                }
-            })
-        })
-        .collect();
-    for _ in 0..10 {
-        let lock = foreign.mutex(&key).ttl(TTL);
-        let guard: LockGuard = within(DEADLINE, "the other process gets the lock", lock.lock())
-            .await
-            .unwrap();
-        guard.unlock().await.unwrap();
-    }
-    over.store(true, Ordering::SeqCst);
-    for task in tasks {
-        done(task).await;
+    let builder = Locker::builder().ttl(TTL).command_timeout(DEADLINE);
+    let here = builder.clone().connect(server.url()).await.unwrap();
+    let there = builder.connect(server.url()).await.unwrap();
+    for in_background in [false, true] {
+        let lock = here.mutex(unique_key()).handover_for(WINDOW);
+        let first = lock.lock().await.unwrap();
+        let (second, mut local) = (wait_for(&lock), wait_for(&lock));
+        tokio::task::yield_now().await;
+        // This starts a window with plenty of fencing tokens, so that only time can end it.
+        first.unlock().await.unwrap();
+        let second = done(second).await;
+        tokio::time::sleep(WINDOW).await;
+        let remote = queue(&server, &there.mutex(lock.key()), 1).await;
+        if in_background {
+            drop(second);
+        } else {
+            second.unlock().await.unwrap();
+        }
+        tokio::select! {
+            guard = done(remote) => drop(guard),
+            _ = &mut local => panic!("the local waiter must not overtake the other process"),
+        }
+        drop(done(local).await);
     }
 }
 
