@@ -1,6 +1,6 @@
 //! Patient renewals on connections that are broken, closed or dead.
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep};
 
 use super::*;
@@ -68,6 +68,47 @@ async fn p5_a_patient_renewal_is_not_resent_for_a_released_lock() {
     for value in values {
         assert_eq!(recording.refused(&value), 0, "{value}");
     }
+}
+
+#[tokio::test]
+async fn p5_a_patient_renewal_is_not_resent_after_noscript_for_a_released_lock() {
+    let server = Server::start();
+    let refusing = Proxy::in_front_of(server.port);
+    let link = Proxy::in_front_of(refusing.port());
+    let url = link.url() + "?protocol=resp2";
+    let locker = scaled_down().connect(url).await.unwrap();
+    // A request only outlives a release if another lease shares it. Leases that were renewed at the
+    // same time usually do.
+    let mut guards = join_all((0..10).map(|_| hold(locker.reader("k")))).await;
+    try_join_all(guards.iter().map(LockGuard::renew))
+        .await
+        .unwrap();
+    link.set(Mode::Pass, Mode::Hold);
+    // Redis only sends this error for `EVALSHA`, but those requests look like ordinary renewals.
+    refusing.set_filter(|words| {
+        let is_patient = words[0] == "EVAL" && words.contains(&&*TTL.as_millis().to_string());
+        is_patient.then(|| "NOSCRIPT No matching script".to_owned())
+    });
+    let is_refused = |guard: &LockGuard| refusing.refused(guard.value()) > 0;
+    eventually("a renewal is refused", || guards.iter().any(is_refused)).await;
+
+    let released = guards.remove(guards.iter().position(is_refused).unwrap());
+    let value = released.value().to_owned();
+    drop(released);
+    // A resend tries `EVALSHA` first. This makes it fall back to `EVAL`, which the proxy records.
+    let () = server.command(&["SCRIPT", "FLUSH"]);
+    let kept = guards.iter().find(|guard| is_refused(guard));
+    let kept = kept.unwrap_or(&guards[0]).value();
+    let before = refusing.refused(kept);
+    // Deliver the error, but keep ordinary renewals from succeeding and ending the patient one.
+    link.set(Mode::Pass, Mode::Delay(ROUND_TRIP));
+    let is_resent = || refusing.refused(kept) > before;
+    eventually("another lock's renewal is resent", is_resent).await;
+    assert_eq!(
+        refusing.refused(&value),
+        1,
+        "the released lock must not be renewed again"
+    );
 }
 
 /// The leases that a connection was tracking are only checked again once it is closed.
