@@ -17,6 +17,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::common::waiters::*;
 
+const RENEWED: &str = "redlease_renewals_total{outcome=\"renewed\"}";
+const UNANSWERED: &str = "redlease_renewals_total{outcome=\"unanswered\"}";
+
 static PROMETHEUS: LazyLock<PrometheusHandle> = LazyLock::new(|| {
     let builder = PrometheusBuilder::new().set_buckets(&[0.1, 1.0]).unwrap();
     builder.install_recorder().unwrap()
@@ -110,8 +113,6 @@ async fn check_lifecycle_metrics(locker: &Locker) {
 
 /// Checks the metrics that the background thread records.
 async fn renew_and_lose(server: &Server, locker: &Locker) {
-    const RENEWED: &str = "redlease_renewals_total{outcome=\"renewed\"}";
-    const UNANSWERED: &str = "redlease_renewals_total{outcome=\"unanswered\"}";
     const REMOVED: &str = "redlease_lost_total{reason=\"removed\"}";
     let (renewed, unanswered, removed) = (
         metric_value(RENEWED),
@@ -195,6 +196,45 @@ async fn renewals_losses_and_handovers_are_counted() {
     let locker = connect(&server).await;
     renew_and_lose(&server, &locker).await;
     hand_over(&server, &locker).await;
+}
+
+#[tokio::test]
+async fn timeouts_keep_being_counted_while_a_slow_server_renews_the_lease() {
+    let _serial = serial().await;
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    let (short, ttl) = (Duration::from_millis(200), 2 * DEADLINE);
+    let builder = Locker::builder().command_timeout(short).renew_every(short);
+    let locker = builder.connect(link.url()).await.unwrap();
+    let guard = locker.reader("k").ttl(ttl).lock().await.unwrap();
+    link.set(Mode::Pass, Mode::Delay(4 * short));
+    until_renewed([&guard], ttl).await;
+    let (renewed, unanswered) = (metric_value(RENEWED), metric_value(UNANSWERED));
+    eventually("further timeouts are counted", || {
+        metric_value(UNANSWERED) >= unanswered + 2.0
+    })
+    .await;
+    eventually("the slow renewals are counted too", || {
+        metric_value(RENEWED) > renewed
+    })
+    .await;
+    assert!(!guard.is_lost());
+    link.pass();
+}
+
+#[tokio::test]
+async fn a_failed_check_is_counted_as_an_unanswered_renewal() {
+    let _serial = serial().await;
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    let locker = Locker::connect(link.url()).await.unwrap();
+    let lock = locker.mutex("k").ttl(2 * DEADLINE).auto_renew(false);
+    let _guard = lock.lock().await.unwrap();
+    let before = metric_value(UNANSWERED);
+    // If the first check has already run, losing its connection causes another.
+    link.refuse();
+    eventually("the check is counted", || metric_value(UNANSWERED) > before).await;
+    link.pass();
 }
 
 #[tokio::test]
