@@ -134,10 +134,9 @@ async fn a_lease_is_only_handed_over_to_a_waiter_with_the_same_options() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn max_hold_restarts_with_each_handover() {
-    let server = Server::start();
-    let locker = connect(&server).await;
+    let locker = Locker::in_memory();
     let limit = Duration::from_millis(500);
     let lock = locker.mutex(unique_key()).ttl(TTL).max_hold(limit);
     let first = lock.lock().await.unwrap();
