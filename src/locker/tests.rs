@@ -164,3 +164,29 @@ async fn the_slow_lookups_of_one_locker_do_not_delay_another() {
     let failures = tokio::join!(failure(by_address), failure(builder.connect(URLS[0])));
     assert_eq!(failures, ((5, false), (10, true)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn one_name_that_hangs_does_not_take_the_blame_for_frozen_servers() {
+    let server = FrozenServer::start();
+    let hosts = format!("a.test,{}", server.address());
+    for url in [
+        format!("redis+sentinel://{hosts}/mymaster"),
+        format!("redis+cluster://{hosts}"),
+    ] {
+        let locker = server.resolved_after(NEVER).connect_lazily(&url).unwrap();
+        let lock = locker.mutex("k");
+        assert_eq!(
+            failure(lock.try_lock_for(3 * SECOND)).await,
+            (3, false),
+            "{url}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_earlier_refused_connection_does_not_hide_that_dns_is_down() {
+    let closed = SocketAddr::from(([127, 0, 0, 1], 1));
+    let (builder, _) = with_answers(vec![(Duration::ZERO, closed), (NEVER, closed)]);
+    let lock = builder.connect_lazily(URLS[0]).unwrap().mutex("k");
+    assert_eq!(failure(lock.try_lock_for(4 * SECOND)).await, (4, true));
+}

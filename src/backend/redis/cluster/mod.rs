@@ -34,6 +34,7 @@ use crate::backend::redis::cluster::shard::Shard;
 use crate::backend::redis::connection::failure::Redirection;
 use crate::backend::redis::pool::Connections;
 use crate::backend::redis::pool::endpoint::{Endpoint, with_same_tls};
+use crate::backend::redis::pool::lookups::Lookups;
 use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::router::ClusterServers;
 use crate::backend::{BackendFuture, PushListener};
@@ -275,7 +276,7 @@ impl Cluster {
             .clone()
             .filter(|fault| !fault.is_late_lookup());
         last.take_if(|fault| fault.permanent)
-            .or_else(|| servers.iter().find_map(|server| server.late_lookup()))
+            .or_else(|| Lookups::late(servers.iter().flat_map(|server| server.lookups())))
             .or(last)
             .unwrap_or_else(|| Fault::no_reply(&self.name, "the cluster has not replied"))
     }

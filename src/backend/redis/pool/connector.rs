@@ -242,11 +242,13 @@ impl Connector {
             let (address, resolved) = (target.info.addr(), &target.addresses);
             scheme::check(&target.server, address, resolved, deadline, opening).await
         };
+        if !opened.as_ref().is_err_and(Fault::is_timeout) {
+            self.lookups.on_response();
+        }
         let mut fault = match opened {
             Ok(connection) => {
                 let took = began.elapsed().saturating_sub(target.dns_delay);
                 *self.hang_threshold.lock() = Some(MIN_HANG_TIME.max(3 * took));
-                self.lookups.on_connected();
                 return Ok(connection);
             }
             Err(fault) => self.on_failure(fault, &target.server, target.info.addr()),

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::backend::BackendFuture;
 use crate::backend::redis::connection::Connection;
-use crate::error::Fault;
+use crate::backend::redis::pool::lookups::Lookups;
 use crate::util::panic::catch_panic;
 
 /// Chooses the server to connect to. The server can change, for example after a failover.
@@ -24,9 +24,9 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
         Box::pin(ready(Ok(None)))
     }
 
-    /// Returns the fault for a DNS lookup that [`find`](Self::find) may be waiting for.
-    fn late_lookup(&self) -> Option<Fault> {
-        None
+    /// Returns the DNS lookups that [`find`](Self::find) depends on.
+    fn lookups(&self) -> Vec<&Lookups> {
+        Vec::new()
     }
 
     /// Called when the locker has connected, and the server has passed its checks.

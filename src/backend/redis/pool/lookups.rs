@@ -41,7 +41,7 @@ pub(crate) struct Resolved {
     pub(crate) delay: Duration,
 }
 
-/// What has kept us from connecting since the last connection was opened.
+/// What has kept us from connecting since the server last responded.
 enum WaitingFor {
     Nothing,
     /// A lookup is late.
@@ -86,21 +86,23 @@ impl Lookups {
         Ok(Resolved { addresses, delay })
     }
 
-    pub(crate) fn on_connected(&self) {
+    /// Called when the server has replied, or has refused the connection.
+    pub(crate) fn on_response(&self) {
         *self.waiting_for.lock() = WaitingFor::Nothing;
     }
 
-    /// Returns the fault for a caller that has run out of time, if a lookup is what is late.
-    pub(crate) fn late_lookup(&self) -> Option<Fault> {
-        match &*self.waiting_for.lock() {
-            WaitingFor::Dns(fault) => Some(fault.clone()),
-            WaitingFor::Nothing | WaitingFor::Server => None,
+    /// Returns the fault for a caller that has run out of time while waiting for these servers, if a
+    /// lookup is late and none of the servers is.
+    pub(crate) fn late<'a>(servers: impl IntoIterator<Item = &'a Self>) -> Option<Fault> {
+        let mut late = None;
+        for server in servers {
+            match &*server.waiting_for.lock() {
+                WaitingFor::Nothing => {}
+                WaitingFor::Dns(fault) => late = late.or_else(|| Some(fault.clone())),
+                WaitingFor::Server => return None,
+            }
         }
-    }
-
-    /// Returns `true` if we have found the server's address, but have not connected since.
-    pub(crate) fn is_waiting_for_server(&self) -> bool {
-        matches!(*self.waiting_for.lock(), WaitingFor::Server)
+        late
     }
 
     async fn look_up(

@@ -156,9 +156,7 @@ impl Sentinel {
     /// Opens a pub/sub connection.
     pub(super) async fn connect_pubsub(&self, host: &Resolved) -> RedisResult<PubSub> {
         let (info, handshake) = self.prepare(self.info.clone()).await?;
-        let connection = dial::connect_pubsub(info, &host.addresses, &handshake).await?;
-        self.lookups.on_connected();
-        Ok(connection)
+        dial::connect_pubsub(info, &host.addresses, &handshake).await
     }
 
     async fn prepare(&self, info: ConnectionInfo) -> RedisResult<(ConnectionInfo, Handshake)> {
@@ -205,9 +203,9 @@ impl Sentinel {
             )
             .await
         };
+        self.lookups.on_response();
         let replies = replies.map_err(QueryError::NotReached)?;
         self.was_reached.store(true, Ordering::Relaxed);
-        self.lookups.on_connected();
         self.parse(replies, host.delay)
     }
 

@@ -185,7 +185,9 @@ async fn try_subscribe(
     };
     // If redis-rs performs the TLS handshake, it repeats the lookup.
     let subscribed = timeout(sentinels.command_timeout + host.delay, subscribe).await;
-    subscribed.unwrap_or(Err(QueryError::TimedOut))
+    let subscribed = subscribed.map_err(|_| QueryError::TimedOut)?;
+    sentinel.lookups.on_response();
+    subscribed
 }
 
 /// A connection that is subscribed to a sentinel's announcements.

@@ -48,6 +48,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::backend::fan_out::FanOut;
 use crate::backend::redis::pool::Connections;
 use crate::backend::redis::pool::endpoint::{Endpoint, FoundServer, with_same_tls};
+use crate::backend::redis::pool::lookups::Lookups;
 use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::sentinel::client::{
     MasterAddress, OutstandingReplies, QueryError, ReportedMaster, Sentinel, best,
@@ -449,10 +450,8 @@ impl Endpoint for Arc<Sentinels> {
         })
     }
 
-    fn late_lookup(&self) -> Option<Fault> {
-        self.all
-            .iter()
-            .find_map(|sentinel| sentinel.lookups.late_lookup())
+    fn lookups(&self) -> Vec<&Lookups> {
+        self.all.iter().map(|sentinel| &sentinel.lookups).collect()
     }
 
     fn on_locker_connected(&self) {
