@@ -247,8 +247,7 @@ impl Connector {
         }
         let mut fault = match opened {
             Ok(connection) => {
-                let took = began.elapsed().saturating_sub(target.dns_delay);
-                *self.hang_threshold.lock() = Some(MIN_HANG_TIME.max(3 * took));
+                *self.hang_threshold.lock() = Some(MIN_HANG_TIME.max(3 * began.elapsed()));
                 return Ok(connection);
             }
             Err(fault) => self.on_failure(fault, &target.server, target.info.addr()),
