@@ -179,13 +179,27 @@ async fn cluster_failover() {
 
 /// Checks that the lockers share no lock with the rival that `failover` returns.
 async fn assert_exclusion(lockers: [Locker; 2], failover: impl Future<Output = Locker>) {
-    let hold = async |locker: &Locker| {
-        let lock = locker.mutex(format!("{{k}}:{}", unique_key()));
-        lock.lock().await.unwrap()
-    };
-    let guards = join_all(lockers.iter().map(hold)).await;
+    // The second lease is renewed at any stage of the failover, and is shorter than a lookup.
+    let leases = [
+        (DEFAULT_TTL, DEFAULT_TTL / 3),
+        (LOOKUP * 4 / 5, LOOKUP / 50),
+    ];
+    let new_lock = |locker: &Locker| locker.mutex(format!("{{k}}:{}", unique_key()));
+    let mut guards = Vec::new();
+    for locker in &lockers {
+        for (ttl, every) in leases {
+            guards.push(
+                new_lock(locker)
+                    .ttl(ttl)
+                    .renew_every(every)
+                    .lock()
+                    .await
+                    .unwrap(),
+            );
+        }
+    }
     let rival = failover.await;
-    let taken = hold(&rival).await;
+    let taken = new_lock(&rival).lock().await.unwrap();
     let refusals = lockers.iter().map(async |locker| {
         let lock = locker.mutex(taken.key()).outage_limit(DEADLINE);
         assert!(

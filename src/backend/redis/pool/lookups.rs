@@ -31,6 +31,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Lookups {
     resolver: Resolver,
     waiting_for: Mutex<WaitingFor>,
+    last_delay: Mutex<Duration>,
 }
 
 /// The answer to a lookup.
@@ -56,6 +57,7 @@ impl Lookups {
         Self {
             resolver: resolver.clone(),
             waiting_for: Mutex::new(WaitingFor::Nothing),
+            last_delay: Mutex::default(),
         }
     }
 
@@ -83,7 +85,13 @@ impl Lookups {
         } else {
             took
         };
+        *self.last_delay.lock() = delay;
         Ok(Resolved { addresses, delay })
+    }
+
+    /// Returns the [delay](Resolved::delay) of the most recent answer.
+    pub(crate) fn last_delay(&self) -> Duration {
+        *self.last_delay.lock()
     }
 
     /// Called when the server has replied, or has refused the connection.

@@ -6,8 +6,13 @@
 
 use std::time::Duration;
 
+use crate::backend::redis::router::Router;
 use crate::backend::redis::script::Script;
 use crate::backend::redis::server::Server;
+
+/// After a lookup that took longer than this, reaching a new master would delay a renewal more than
+/// waiting for the failover does.
+const MAX_DNS_DELAY: Duration = Duration::from_secs(2);
 
 impl Server {
     /// Returns `true` if the script has to wait for the new master.
@@ -16,7 +21,10 @@ impl Server {
             // Renewals can't wait, because the failover may be aborted or may outlast a short
             // lease. If a renewal is lost, the check on the new master finds that the key's TTL is
             // too short. See `RenewalPlan::checked`. For a patient renewal, the reply waits instead.
-            Script::Renew | Script::RenewMany | Script::SharedRenew => false,
+            // With slow DNS, that check could come after the key has expired, so renewals do wait.
+            Script::Renew | Script::RenewMany | Script::SharedRenew => {
+                self.router.failover_time_left().is_some() && self.has_slow_dns()
+            }
             Script::Holder | Script::SharedHolder | Script::Kind => false,
             Script::Watch | Script::SharedWatch | Script::Unwatch => false,
             // This includes checks. A successful check would tell a caller queued behind other
@@ -24,6 +32,15 @@ impl Server {
             // held back (P13).
             _ => self.router.failover_time_left().is_some(),
         }
+    }
+
+    fn has_slow_dns(&self) -> bool {
+        let Router::One(connections) = &self.router else {
+            return false;
+        };
+        connections
+            .lookups()
+            .any(|host| host.last_delay() > MAX_DNS_DELAY)
     }
 
     /// Returns how much time to add to the timeout of a script that is held back.
