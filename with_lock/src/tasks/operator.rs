@@ -173,8 +173,12 @@ fn is_late_lookup(error: &Error) -> bool {
 /// while another server is down.
 async fn holders_at_any(members: &[Locker], key: &str) -> Result<Holders, Error> {
     let mut all = Holders::default();
-    for member in members {
-        let found = match first_holders(&member.mutex(key)).await {
+    let locks = members.iter().map(|member| member.mutex(key));
+    let queries: Vec<_> = locks
+        .map(|lock| tokio::spawn(async move { first_holders(&lock).await }))
+        .collect();
+    for query in queries {
+        let found = match query.await.expect("querying the holders should not panic") {
             Ok(found) => found,
             Err(error) if is_wrong_type(&error) => return Err(error),
             // Skip this server. The release will fail there too, and it only needs a majority.
