@@ -155,14 +155,11 @@ async fn a_new_locker_does_not_get_the_answer_to_an_earlier_lookup() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_slow_lookups_of_one_locker_do_not_delay_another() {
-    let server = FrozenServer::start();
-    let builder = server.resolved_after(NEVER);
-    let by_address = builder
-        .clone()
-        .connect(format!("redis://{}/", server.address()));
-    let failures = tokio::join!(failure(by_address), failure(builder.connect(URLS[0])));
-    assert_eq!(failures, ((5, false), (10, true)));
+async fn lockers_from_one_builder_count_their_own_slow_lookups() {
+    let builder = FrozenServer::start().resolved_after(NEVER);
+    let idle = builder.clone().connect_lazily(URLS[0]).unwrap();
+    failure(builder.connect(URLS[0])).await;
+    assert_eq!(idle.handle.settings.resolver.slow_lookups(), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -91,20 +91,20 @@ struct SlowHolders {
 }
 
 impl SlowHolders {
-    const COUNT: u32 = 6;
+    const COUNT: u32 = 12;
 
     /// Returns once every lease has been renewed over the slow link.
     async fn start(set: &Sentinels, ttl: Duration, round_trip: Duration) -> Self {
         let links = [Links::to(&set.servers), Links::to(&set.sentinels)];
         let builder = Locker::builder().ttl(ttl).flush_timeout(Duration::ZERO);
-        let builder = links[0].route(builder);
+        let locker = links[0].route(builder).sentinel(links[1].urls(), MASTER);
+        let locker = locker.await.unwrap();
         let guards = join_all((0..Self::COUNT).map(async |number| {
             sleep(ttl / 3 * number / Self::COUNT).await;
-            let locker = builder.clone().sentinel(links[1].urls(), MASTER).await;
-            hold(locker.unwrap().mutex(number.to_string())).await
+            hold(locker.mutex(number.to_string())).await
         }))
         .await;
-        until_listening(&set.sentinels[0], guards.len()).await;
+        until_listening(&set.sentinels[0], 1).await;
         links.iter().for_each(|links| links.slow_down(round_trip));
         until_renewed(&guards, ttl).await;
         Self {
@@ -138,27 +138,32 @@ impl SlowHolders {
 #[tokio::test]
 #[ignore = "extended: long real-time wait"]
 async fn p1_a_failover_behind_a_slow_link_gives_no_second_holder() {
+    let ms = Duration::from_millis;
     let cases = [
-        (1200, 10, false),
-        (2000, 10, false),
-        (5000, 30, false),
-        (5000, 30, true),
+        (1200, 10_000, false),
+        (2000, 10_000, false),
+        (5000, 30_000, false),
+        (5000, 30_000, true),
     ];
-    let cases = cases.map(|case| (case, Sentinels::with(&without_failovers())));
-    let results = join_all(cases.iter().map(async |&((millis, ttl, pauses), ref set)| {
-        let (round_trip, ttl) = (Duration::from_millis(millis), Duration::from_secs(ttl));
-        let holders = SlowHolders::start(set, ttl, round_trip).await;
-        if pauses {
-            let () = set.servers[0].command(&["CLIENT", "PAUSE", "5000", "WRITE"]);
-        }
-        set.failover(0).await;
-        (round_trip, pauses, holders.overlaps(set, ttl).await)
-    }))
+    let cases =
+        cases.map(|(round_trip, ttl, pauses)| (ms(round_trip), ms(ttl), pauses, sentinels()));
+    let results = join_all(
+        cases
+            .iter()
+            .map(async |&(round_trip, ttl, pauses, ref set)| {
+                let holders = SlowHolders::start(set, ttl, round_trip).await;
+                if pauses {
+                    let () = set.servers[0].command(&["CLIENT", "PAUSE", "5000", "WRITE"]);
+                }
+                set.failover(0).await;
+                (round_trip, pauses, holders.overlaps(set, ttl).await)
+            }),
+    )
     .await;
     let is_exclusive = results.iter().all(|(.., overlaps)| overlaps.is_empty());
     assert!(
         is_exclusive,
-        "no holder may overlap with the rival: {results:.1?}"
+        "no holder may overlap with the rival: {results:?}"
     );
 }
 
@@ -166,6 +171,7 @@ async fn p1_a_failover_behind_a_slow_link_gives_no_second_holder() {
 #[ignore = "extended: long real-time wait"]
 async fn p13_an_aborted_failover_of_a_slow_master_loses_no_lease() {
     let set = Sentinels::with(&SentinelOptions {
+        sentinels: 1,
         failover_timeout: Duration::from_secs(3),
         ..without_failovers()
     });
