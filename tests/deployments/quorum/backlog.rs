@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use redlease::{Error, Lock, Locker};
 use testkit::{DEADLINE, Proxy, Server, Servers, eventually};
 
-use super::patient;
+use super::lenient_builder;
 use crate::common::watching::DAY;
 
 const LOCKS: usize = 1000;
@@ -21,7 +21,7 @@ async fn connect_by_links(servers: &Servers) -> (Locker, Vec<Proxy>) {
         .iter()
         .map(|server| Proxy::in_front_of(server.port));
     let links: Vec<_> = links.collect();
-    let builder = patient().ttl(DAY);
+    let builder = lenient_builder().ttl(DAY);
     let locker = builder.quorum(links.iter().map(Proxy::url)).await;
     (locker.unwrap(), links)
 }
@@ -89,7 +89,7 @@ async fn close_does_not_wait_for_a_server_that_was_down_before_the_locks_were_ta
     let mut servers = Servers::start(3);
     let urls = servers.urls();
     servers.0[2].kill();
-    let locker = patient().ttl(DAY).quorum(urls).await.unwrap();
+    let locker = lenient_builder().ttl(DAY).quorum(urls).await.unwrap();
     drop(locker.mutex("lock:dropped").lock().await.unwrap());
     let guard = locker.mutex("lock:unlocked").lock().await.unwrap();
     guard.unlock().await.unwrap();

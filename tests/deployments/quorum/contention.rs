@@ -10,7 +10,7 @@ use testkit::{DEADLINE, Proxy, Server, Servers, eventually, unique_key, until_re
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
-use super::patient;
+use super::lenient_builder;
 
 /// Long enough that nothing expires during a test.
 const TTL: Duration = Duration::from_secs(600);
@@ -25,7 +25,7 @@ async fn p1_three_racers_on_three_servers_have_one_holder_at_a_time_and_none_sta
     let start = Arc::new(Barrier::new(3));
     let mut racers = Vec::new();
     for _ in 0..3 {
-        let locker = patient().quorum(servers.urls()).await.unwrap();
+        let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
         let (key, inside, start) = (key.clone(), Arc::clone(&inside), Arc::clone(&start));
         racers.push(tokio::spawn(async move {
             for _ in 0..ROUNDS {
@@ -56,7 +56,7 @@ async fn assert_no_handover_waits_for_a_silent_server(url_options: &str) {
     let [queue, other, silent] = &servers.0[..] else {
         unreachable!()
     };
-    let builder = patient().flush_timeout(Duration::ZERO);
+    let builder = lenient_builder().flush_timeout(Duration::ZERO);
     let key = unique_key();
     let link = Proxy::in_front_of(queue.announced_port());
     let urls = [link.url(), other.url(), silent.url()];
@@ -109,7 +109,7 @@ async fn p11_a_silent_server_does_not_stall_handovers_without_pushes() {
 async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
     const WAITERS: usize = 12;
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     // Only the test renews, so a waiter is the first to take the free key.
     let lock = locker.mutex(unique_key()).ttl(TTL).auto_renew(false);
     let guard = lock.lock().await.unwrap();
@@ -122,7 +122,7 @@ async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
     eventually("every server has the holder's value", is_everywhere).await;
     let mut waiters = Vec::new();
     for _ in 0..WAITERS {
-        let locker = patient().quorum(servers.urls()).await.unwrap();
+        let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
         let lock = locker.mutex(lock.key()).ttl(TTL);
         waiters.push(tokio::spawn(async move {
             let guard = lock.lock().await.unwrap();
@@ -177,7 +177,7 @@ async fn p1_p8_many_tasks_on_one_key_are_exclusive_and_get_increasing_tokens() {
     const TASKS: usize = 64;
     const ROUNDS: usize = 50;
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
     let inside = Arc::new(AtomicUsize::new(0));
     let last = Arc::new(AtomicU64::new(0));

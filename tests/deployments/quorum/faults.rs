@@ -15,7 +15,7 @@ use testkit::{
 const TIMEOUT: Duration = Duration::from_millis(500);
 const GIVE_UP: Duration = Duration::from_millis(50);
 /// The timeout for calls that must succeed, even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 /// Enough time for three commands to fail to reach a majority, plus slack for a busy machine.
 const BOUND: Duration = Duration::from_secs(20);
 
@@ -42,10 +42,10 @@ async fn check_each_combination_of_dead_servers(count: usize) {
     for pattern in 0..1_u32 << count {
         let dead = |index: usize| pattern & (1 << index) != 0;
         let works = pattern.count_ones() as usize <= count / 2;
-        let command_timeout = if works { PATIENCE } else { TIMEOUT };
+        let command_timeout = if works { LONG_TIMEOUT } else { TIMEOUT };
         let locker = connect_within(command_timeout, servers.urls()).await;
         let key = unique_key();
-        let ttl = 6 * PATIENCE;
+        let ttl = 6 * LONG_TIMEOUT;
         let lock = locker.mutex(&key).ttl(ttl);
         let lock = if works {
             lock
@@ -285,7 +285,7 @@ async fn p13_a_server_that_is_repaired_before_it_votes_still_counts() {
 #[tokio::test]
 async fn p7_a_repair_never_overwrites_another_holder() {
     let servers = Servers::start(3);
-    let locker = connect_within(PATIENCE, servers.urls()).await;
+    let locker = connect_within(LONG_TIMEOUT, servers.urls()).await;
     let lock = locker.mutex(unique_key()).ttl(10 * DEADLINE);
     let guard = lock.lock().await.unwrap();
     eventually("every server has the key", || {
@@ -307,7 +307,7 @@ async fn p7_a_repair_never_overwrites_another_holder() {
 #[tokio::test]
 async fn p10_a_repair_that_a_frozen_server_runs_late_does_not_outlive_the_release() {
     let servers = Servers::start(3);
-    let locker = connect_within(PATIENCE, servers.urls()).await;
+    let locker = connect_within(LONG_TIMEOUT, servers.urls()).await;
     for _ in 0..10 {
         let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
         let guard = lock.lock().await.unwrap();
@@ -429,7 +429,7 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
 async fn a_grant_by_a_bare_majority_is_repaired_without_waiting_for_a_renewal() {
     let mut servers = Servers::start(3);
     // This timeout applies to commands sent to the server that is killed later.
-    let locker = connect_within(PATIENCE, servers.urls()).await;
+    let locker = connect_within(LONG_TIMEOUT, servers.urls()).await;
     cycle(&locker.mutex(unique_key())).await;
     // Ensure that only the repair after the grant can set the key on another server.
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(600));

@@ -8,7 +8,7 @@ use redlease::{Lock, Locker};
 
 use testkit::{Server, Servers, unique_key};
 
-use super::patient;
+use super::lenient_builder;
 use crate::common::lua::text;
 
 /// One hour, in microseconds.
@@ -40,7 +40,7 @@ fn count_reserved(servers: &Servers, lock: &Lock, token: u64) -> usize {
 #[tokio::test]
 async fn p8_tokens_increase_and_each_is_reserved_on_a_majority() {
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
     let mut last = 0;
     for _ in 0..100 {
@@ -54,7 +54,7 @@ async fn p8_tokens_increase_and_each_is_reserved_on_a_majority() {
 #[tokio::test]
 async fn p8_tokens_increase_although_a_server_lost_its_counter() {
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
     let mut last = 0;
     for round in 0..30 {
@@ -95,7 +95,7 @@ async fn p8_a_token_granted_by_one_server_is_written_back_to_a_majority() {
 async fn p8_contention_does_not_push_tokens_ahead_of_the_clock() {
     let servers = Servers::start(3);
     let key = unique_key();
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let mut contenders = Vec::new();
     for seconds in 600..603 {
         // Waiters with different options still count as waiters, but the lock is never handed over

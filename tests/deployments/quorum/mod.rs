@@ -21,7 +21,7 @@ use crate::common::waiters::{scripts, tracked};
 
 /// Returns a builder for tests that are not about timeouts or expiry, so that a busy machine causes
 /// neither.
-fn patient() -> Builder {
+fn lenient_builder() -> Builder {
     let builder = Locker::builder().ttl(20 * DEADLINE);
     builder.command_timeout(DEADLINE).outage_limit(DEADLINE)
 }
@@ -29,7 +29,7 @@ fn patient() -> Builder {
 #[tokio::test]
 async fn a_guard_has_its_key_on_every_server_and_a_release_frees_them_all() {
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let key = unique_key();
     let guard = locker.mutex(&key).lock().await.unwrap();
     eventually("every server has the key", || servers.with_key(&key) == 3).await;
@@ -46,7 +46,7 @@ async fn a_guard_has_its_key_on_every_server_and_a_release_frees_them_all() {
 async fn acquire_renew_and_release_each_cost_one_request_per_server() {
     const CYCLES: i64 = 50;
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
     let cycle = async || {
         let guard = lock.lock().await.unwrap();
@@ -81,8 +81,8 @@ async fn acquire_renew_and_release_each_cost_one_request_per_server() {
 #[tokio::test]
 async fn p1_two_lockers_exclude_each_other() {
     let servers = Servers::start(3);
-    let first = patient().quorum(servers.urls()).await.unwrap();
-    let second = patient().quorum(servers.urls()).await.unwrap();
+    let first = lenient_builder().quorum(servers.urls()).await.unwrap();
+    let second = lenient_builder().quorum(servers.urls()).await.unwrap();
     let key = unique_key();
     let guard = first.mutex(&key).lock().await.unwrap();
     assert!(second.mutex(&key).try_lock().await.unwrap().is_none());
@@ -98,7 +98,7 @@ async fn p1_two_lockers_exclude_each_other() {
 #[tokio::test]
 async fn the_lock_of_another_client_on_a_majority_is_respected() {
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
     for server in &servers.0[..2] {
         let () = server.command(&["SET", lock.key(), "another", "NX", "PX", "60000"]);
@@ -122,7 +122,7 @@ async fn p10_a_dropped_guard_frees_every_server_before_the_last_handle_is_gone()
     let servers = Servers::start(3);
     for _ in 0..20 {
         let key = unique_key();
-        let builder = patient().flush_timeout(DEADLINE);
+        let builder = lenient_builder().flush_timeout(DEADLINE);
         let locker = builder.quorum(servers.urls()).await.unwrap();
         let guard = locker.mutex(&key).lock().await.unwrap();
         eventually("every server has the key", || servers.with_key(&key) == 3).await;
@@ -174,7 +174,7 @@ async fn a_lost_race_leaves_no_key_on_a_frozen_server() {
 /// Returns a locker whose acquire script is loaded on every server. Otherwise, a frozen server would
 /// reply with `NOSCRIPT` and never set the key.
 async fn warmed_up_locker(servers: &Servers) -> Locker {
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
     until_voted(&servers.0, guard.key()).await;
     guard.unlock().await.unwrap();
@@ -193,7 +193,7 @@ async fn until_voted(servers: &[Server], key: &str) {
 #[tokio::test]
 async fn p4_force_release_frees_every_server_and_the_holder_is_notified() {
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let lock = locker
         .mutex(unique_key())
         .renew_every(Duration::from_millis(20));
@@ -212,7 +212,7 @@ async fn p4_force_release_frees_every_server_and_the_holder_is_notified() {
 #[tokio::test]
 async fn a_key_overwritten_on_a_majority_is_reported_as_stolen() {
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
     let guard = lock.lock().await.unwrap();
     eventually("every server has the key", || {
@@ -231,7 +231,7 @@ async fn a_key_overwritten_on_a_majority_is_reported_as_stolen() {
 #[tokio::test]
 async fn unlocking_is_an_error_only_if_a_majority_has_lost_the_key() {
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     // A renewal between two deletions would repair the first.
     let hold = async || {
         let lock = locker.mutex(unique_key()).ttl(10 * DEADLINE);
@@ -279,7 +279,7 @@ async fn an_even_number_of_servers_logs_a_warning() {
     let servers = Servers::start(4);
     let locker = {
         let _default = tracing::subscriber::set_default(subscriber);
-        patient().quorum(servers.urls()).await.unwrap()
+        lenient_builder().quorum(servers.urls()).await.unwrap()
     };
     let text = String::from_utf8(lines.lock().unwrap().clone()).unwrap();
     assert!(
@@ -318,11 +318,11 @@ async fn connecting_is_refused_only_if_a_majority_refuses() {
         Server::with(&["--requirepass", "x"]),
     ];
     let urls = [open.url(), closed[0].url(), closed[1].url()];
-    let error = patient().quorum(&urls).await.unwrap_err();
+    let error = lenient_builder().quorum(&urls).await.unwrap_err();
     assert!(matches!(error, Error::Refused { .. }), "{error}");
     let second = Server::start();
     let urls = [open.url(), second.url(), closed[0].url()];
-    let locker = patient().quorum(&urls).await.unwrap();
+    let locker = lenient_builder().quorum(&urls).await.unwrap();
     let guard = locker.mutex("k").lock().await.unwrap();
     guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
@@ -388,7 +388,7 @@ async fn p2_one_server_under_two_names_counts_once() {
 #[tokio::test]
 async fn a_release_with_local_waiters_does_not_fire_the_lost_token() {
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let lock = locker
         .mutex(unique_key())
         .renew_every(Duration::from_millis(100));

@@ -7,12 +7,12 @@ use redlease::{Lock, Locker};
 use testkit::{DEADLINE, Proxy, Server, Servers, eventually};
 use tokio::time::sleep;
 
-use super::patient;
+use super::lenient_builder;
 use crate::common::waiters::{done, queued, wait_for, within};
 use crate::common::watching::DAY;
 
 async fn connect(urls: impl IntoIterator<Item = String>) -> Locker {
-    let builder = patient().outage_limit(DAY);
+    let builder = lenient_builder().outage_limit(DAY);
     let builder = builder.flush_timeout(Duration::ZERO);
     builder.quorum(urls).await.unwrap()
 }

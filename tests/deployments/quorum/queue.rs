@@ -8,7 +8,7 @@ use testkit::{DEADLINE, Servers, eventually, unique_key, until_released};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::patient;
+use super::lenient_builder;
 use crate::common::descriptors::reserve_descriptors;
 use crate::common::waiters::poll_pending;
 
@@ -21,7 +21,7 @@ const TEN_WAITERS_DESCRIPTORS: usize = 120;
 
 async fn locker(urls: &[String]) -> Locker {
     // Some tests may have to sit out this timeout on a frozen server.
-    let builder = patient().command_timeout(DEADLINE / 6);
+    let builder = lenient_builder().command_timeout(DEADLINE / 6);
     let builder = builder.flush_timeout(Duration::ZERO);
     builder.quorum(urls).await.unwrap()
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redlease::{LockGuard, Locker, LostReason};
 use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key, until_released};
 
-use super::patient;
+use super::lenient_builder;
 
 /// Long enough that nothing expires during a test.
 const TTL: Duration = Duration::from_secs(600);
@@ -29,7 +29,7 @@ async fn until_everywhere(servers: &Servers, guard: &LockGuard) {
 #[tokio::test]
 async fn p4_a_repair_does_not_undo_force_release() {
     let servers = Servers::start(3);
-    let holder = patient().quorum(servers.urls()).await.unwrap();
+    let holder = lenient_builder().quorum(servers.urls()).await.unwrap();
     let guard = holder.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
     until_everywhere(&servers, &guard).await;
     // Simulate a lock that has been held for an hour.
@@ -63,7 +63,7 @@ async fn p4_a_repair_does_not_undo_force_release() {
 #[tokio::test]
 async fn the_holder_after_force_release_is_repaired() {
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key()).ttl(TTL);
     let forced = lock.lock().await.unwrap();
     until_everywhere(&servers, &forced).await;

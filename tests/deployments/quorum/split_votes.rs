@@ -9,7 +9,7 @@ use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key, until_released};
 use tokio::sync::SemaphorePermit;
 use tokio::task::JoinSet;
 
-use super::patient;
+use super::lenient_builder;
 use crate::common::descriptors::reserve_descriptors;
 
 const ROUNDS: usize = 10;
@@ -33,7 +33,7 @@ impl Host {
     }
 
     /// Creates a host whose requests wait for as long as a test holds them back.
-    async fn patient(servers: &Servers, near: usize) -> Self {
+    async fn with_long_timeouts(servers: &Servers, near: usize) -> Self {
         let builder = Locker::builder().ttl(DAY).command_timeout(2 * DEADLINE);
         Self::new(servers, near, builder.outage_limit(2 * DEADLINE)).await
     }
@@ -58,7 +58,7 @@ async fn start(count: usize) -> (SemaphorePermit<'static>, Servers) {
 async fn hosts(servers: &Servers) -> Vec<Host> {
     let mut hosts = Vec::new();
     for near in 0..servers.0.len() {
-        hosts.push(Host::new(servers, near, patient()).await);
+        hosts.push(Host::new(servers, near, lenient_builder()).await);
     }
     hosts
 }
@@ -114,7 +114,7 @@ async fn p13_one_try_wins_while_a_server_is_silent() {
     let (_descriptors, servers) = start(3).await;
     // After a stall, a call may wait for the silent server until its request times out. That has
     // to happen before the winner gives up, which it does after 2 s.
-    let builder = || patient().command_timeout(Duration::from_secs(1));
+    let builder = || lenient_builder().command_timeout(Duration::from_secs(1));
     let hosts = join_all((0..3).map(|near| Host::new(&servers, near, builder()))).await;
     servers.0[0].freeze();
     assert_one_winner(&hosts).await;
@@ -252,8 +252,8 @@ async fn p13_a_try_does_not_wait_for_a_later_waiter_while_a_server_is_down() {
     for waiter in Waiter::ALL {
         let (_descriptors, mut servers) = start(3).await;
         let (waiting, trying) = (
-            Host::patient(&servers, 0).await,
-            Host::patient(&servers, 2).await,
+            Host::with_long_timeouts(&servers, 0).await,
+            Host::with_long_timeouts(&servers, 2).await,
         );
         let key = unique_key();
         servers.0[1].kill();
@@ -281,8 +281,8 @@ async fn p13_a_poller_whose_clock_is_behind_does_not_block_a_repair() {
     for waiter in Waiter::ALL {
         let (_descriptors, mut servers) = start(3).await;
         let (holding, polling) = (
-            Host::patient(&servers, 0).await,
-            Host::patient(&servers, 2).await,
+            Host::with_long_timeouts(&servers, 0).await,
+            Host::with_long_timeouts(&servers, 2).await,
         );
         let key = unique_key();
         let lock = holding.locker.mutex(&key).renew_every(ONE_WAY * 10);
@@ -337,10 +337,10 @@ async fn a_try_that_yields_releases_its_votes_and_then_pauses() {
 async fn p2_a_vote_that_force_release_deleted_does_not_count() {
     let (_descriptors, servers) = start(3).await;
     let (trying, other) = (
-        Host::patient(&servers, 0).await,
-        Host::patient(&servers, 0).await,
+        Host::with_long_timeouts(&servers, 0).await,
+        Host::with_long_timeouts(&servers, 0).await,
     );
-    let operator = patient().quorum(servers.urls()).await.unwrap();
+    let operator = lenient_builder().quorum(servers.urls()).await.unwrap();
     let key = unique_key();
     trying.links[2].refuse();
     other.links[1].refuse();
