@@ -1,7 +1,9 @@
 mod closing;
 mod in_doubt;
 mod outage;
+mod quorum_loss;
 mod quorum_outage;
+mod quorum_queue;
 mod simultaneous_tries;
 mod slow_grants;
 mod undecided;
@@ -52,6 +54,13 @@ fn process(store: &Arc<Faulty>, clock: Clock) -> CoreHandle {
 
 /// Creates a locker on a quorum. Its watchdog runs on the test's runtime, whose clock must be paused.
 async fn quorum_process(servers: &[Arc<Faulty>]) -> CoreHandle {
+    quorum_process_and_listener(servers).await.0
+}
+
+/// Like [`quorum_process`], but also returns the listener through which the locker can get pushes.
+async fn quorum_process_and_listener(
+    servers: &[Arc<Faulty>],
+) -> (CoreHandle, Arc<QuorumPushListener>) {
     let clock = Clock::paused_or_system();
     let table = Arc::new(LockTable::new(clock.clone()));
     let members = servers.iter().map(|it| Arc::clone(it) as Arc<dyn Member>);
@@ -59,7 +68,12 @@ async fn quorum_process(servers: &[Arc<Faulty>]) -> CoreHandle {
     let quorum = Arc::new(Quorum::new(members.collect(), &listener));
     let core = LockerCore::start_on(&Handle::current(), quorum, table, clock, settings());
     core.connect(TIMEOUT).await.unwrap();
-    CoreHandle(core)
+    (CoreHandle(core), listener)
+}
+
+fn quorum_servers(count: usize) -> Vec<Arc<Faulty>> {
+    let clock = Clock::paused_or_system();
+    (0..count).map(|_| Faulty::new(clock.clone())).collect()
 }
 
 struct Fixture {

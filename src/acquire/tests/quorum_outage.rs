@@ -58,8 +58,7 @@ fn minorities() -> impl Iterator<Item = (usize, Vec<usize>)> {
 /// A minority gets the `lasting` fault, and the others get the `passing` one for the `outage`.
 async fn assert_waiters_recover(lasting: InjectedFault, passing: InjectedFault, outage: Duration) {
     for (count, minority) in minorities() {
-        let clock = Clock::paused_or_system();
-        let servers: Vec<_> = (0..count).map(|_| Faulty::new(clock.clone())).collect();
+        let servers = quorum_servers(count);
         let set_faults = |of_majority| {
             for (index, server) in servers.iter().enumerate() {
                 server.always(minority.contains(&index).then_some(lasting).or(of_majority));

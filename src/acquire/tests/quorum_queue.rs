@@ -1,0 +1,75 @@
+//! Processes that wait in the queue of a quorum.
+
+use futures_util::future::{join, join_all};
+use parking_lot::Mutex;
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+const HOLD: Duration = Duration::from_millis(50);
+const LINK: InjectedFault = InjectedFault::RoundTrip(Duration::from_millis(25));
+
+/// A locker that gets pushes, and prefers the queues in the order of its servers.
+struct Process {
+    core: CoreHandle,
+    /// The stores only keep a weak reference.
+    _listener: Arc<QuorumPushListener>,
+}
+
+impl Process {
+    async fn new(servers: &[Arc<Faulty>]) -> Self {
+        let (core, listener) = quorum_process_and_listener(servers).await;
+        for server in servers {
+            server.memory.add_locker(Arc::downgrade(&listener) as _);
+        }
+        Self {
+            core,
+            _listener: listener,
+        }
+    }
+
+    async fn acquire(&self, wait: Wait) -> Result<Option<SingleKeyLock>, Error> {
+        let key = Arc::new(Key::new("", "k".to_owned()));
+        let options = Options {
+            outage_limit: OUTAGE_LIMIT,
+            ..Options::default()
+        };
+        let options = options.check(None, Kind::Mutex).unwrap();
+        acquire(&self.core, &key, &options, wait).await
+    }
+
+    async fn lock(&self) -> SingleKeyLock {
+        self.acquire(Wait::Unbounded).await.unwrap().unwrap()
+    }
+}
+
+fn inject(servers: &[Arc<Faulty>], fault: InjectedFault) {
+    servers.iter().for_each(|server| server.always(Some(fault)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_that_share_a_queue_acquire_in_fifo_order() {
+    const WAITERS: u32 = 10;
+    for count in [3, 5] {
+        let servers = quorum_servers(count);
+        inject(&servers, LINK);
+        let holder = Process::new(&servers).await;
+        let held = holder.lock().await;
+        let order = Mutex::new(Vec::new());
+        let waiters = (0..WAITERS).map(async |number| {
+            sleep(number * SECOND / 4).await;
+            let process = Process::new(&servers).await;
+            let lock = process.lock().await;
+            order.lock().push(number);
+            sleep(HOLD).await;
+            lock.release().await.unwrap();
+        });
+        let release = async {
+            sleep(WAITERS * SECOND / 4 + SECOND).await;
+            held.release().await.unwrap();
+        };
+        let all = timeout(60 * SECOND, join(join_all(waiters), release)).await;
+        all.expect("P11: every waiter must get the lock");
+        assert_eq!(*order.lock(), Vec::from_iter(0..WAITERS));
+    }
+}
