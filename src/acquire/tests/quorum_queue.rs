@@ -73,3 +73,21 @@ async fn waiters_that_share_a_queue_acquire_in_fifo_order() {
         assert_eq!(*order.lock(), Vec::from_iter(0..WAITERS));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn p13_a_queued_waiter_survives_a_link_that_slows_down_within_the_command_timeout() {
+    for (count, down) in [(3, 0..0), (3, 0..1), (3, 2..3), (5, 0..0), (5, 1..3)] {
+        let servers = quorum_servers(count);
+        let (holder, waiter) = join(Process::new(&servers), Process::new(&servers)).await;
+        let held = holder.lock().await;
+        let incident = async {
+            sleep(SECOND / 2).await;
+            inject(&servers, InjectedFault::SlowReply(TIMEOUT * 2 / 3));
+            inject(&servers[down], InjectedFault::Fail);
+            sleep(2 * OUTAGE_LIMIT).await;
+            held.release().await.unwrap();
+        };
+        let both = timeout(4 * OUTAGE_LIMIT, join(waiter.lock(), incident)).await;
+        both.expect("the waiter should get the lock");
+    }
+}

@@ -16,6 +16,8 @@
 //!    the next one takes over. The first server is retried after a while, and the queue moves back
 //!    if it has recovered. A contender that finds that the queue has moved continues with a new
 //!    value. If every server has failed recently, they are tried in order of name anyway.
+//!    If a heartbeat times out and no other server takes over, the link may have slowed down, so
+//!    the reply times are measured again.
 //! 2. When a release reaches the queue server, that server passes its key to the first waiter and
 //!    notifies it. The waiter then asks all servers for their votes. The queue server already has
 //!    the waiter's key, so it votes for the waiter immediately.
@@ -231,6 +233,7 @@ impl Quorum {
     ) -> Result<HeartbeatReply, Fault> {
         let state = state_of(claim);
         let mut faults = Vec::new();
+        let mut has_timed_out = false;
         // Create the entry before sending the first heartbeat, because we can be nominated
         // before this task sees the reply.
         let new_entry = || self.waiters.add(&claim.value);
@@ -258,6 +261,7 @@ impl Quorum {
                 Some(Ok(reply)) => reply,
                 Some(Err(fault)) => {
                     server.on_queue_failure(sent);
+                    has_timed_out |= sent.elapsed() >= server.heartbeat_timeout();
                     faults.push(fault);
                     continue;
                 }
@@ -282,6 +286,9 @@ impl Quorum {
         }
         for server in &self.servers {
             server.on_outage();
+            if has_timed_out {
+                server.measure_reply_time(&claim.key, timeout);
+            }
         }
         Err(self.no_majority(&faults))
     }

@@ -21,6 +21,8 @@ use crate::backend::{Claim, FollowUpRelease, Freed, InGrace};
 use crate::error::{Fault, RefusalReason};
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
+use crate::types::key::Key;
+use crate::types::kind::Kind;
 
 /// How many releases from the backlog to send concurrently while the server is replying.
 const BACKLOG_BATCH_SIZE: usize = 64;
@@ -46,6 +48,8 @@ pub(super) struct QuorumServer {
     backlog: Backlog,
     /// `None` before the first reply.
     usual_reply_time: Mutex<Option<Duration>>,
+    /// Until this time, the reply time is not [measured](Self::measure_reply_time) again.
+    measuring_until: Mutex<Instant>,
     pub(super) health: ServerHealth,
     /// Limits the warning about a key of the wrong type, which never ends like an incident does.
     wrong_type_warning: Throttle,
@@ -73,6 +77,7 @@ impl QuorumServer {
             watchdog: OnceLock::new(),
             backlog: Backlog::new(member),
             usual_reply_time: Mutex::new(None),
+            measuring_until: Mutex::new(Instant::now()),
             wrong_type_warning: Throttle::once(),
             queue_health: Mutex::default(),
         })
@@ -120,6 +125,28 @@ impl QuorumServer {
     /// server's queue can take over.
     pub(super) fn heartbeat_timeout(&self) -> Duration {
         (self.usual_reply_time() * HEARTBEAT_TIMEOUT_FACTOR).max(MIN_HEARTBEAT_TIMEOUT)
+    }
+
+    /// Reads `key` to find out whether the server has merely become slower than the
+    /// [heartbeat timeout](Self::heartbeat_timeout), which only adapts to successful requests.
+    ///
+    /// The request runs in the background, so that a silent server cannot keep a caller beyond its
+    /// limits. At most one is sent per `timeout`, however many waiters there are.
+    pub(super) fn measure_reply_time(self: &Arc<Self>, key: &Arc<Key>, timeout: Duration) {
+        let now = Instant::now();
+        {
+            let mut measuring_until = self.measuring_until.lock();
+            if now < *measuring_until {
+                return;
+            }
+            *measuring_until = now + timeout;
+        }
+        let (server, key) = (Arc::clone(self), Arc::clone(key));
+        // The caller's runtime has the connection that its heartbeats use.
+        tokio::spawn(async move {
+            let request = server.backend.holders(&key, Kind::Mutex, 1, timeout);
+            let _ = server.timed(Access::Read, request).await;
+        });
     }
 
     /// Called when the server has replied to a heartbeat. Resumes using its queue.

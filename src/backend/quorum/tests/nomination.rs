@@ -252,3 +252,25 @@ async fn p11_members_that_stay_silent_after_an_outage_do_not_keep_delaying_heart
     }
     assert_eq!(sent_to_silent(), before);
 }
+
+#[tokio::test(start_paused = true)]
+async fn heartbeats_that_time_out_together_measure_each_member_once_in_the_background() {
+    for (fault, reads) in [
+        (InjectedFault::RunThenHang, 1),
+        (InjectedFault::LoseReply, 0),
+    ] {
+        let f = Fixture::new(3);
+        for store in &f.stores {
+            store.always(Some(fault));
+        }
+        let (one, other) = (f.claim("a"), f.claim("b"));
+        let start = Instant::now();
+        let (one, other) = tokio::join!(f.heartbeat(&one), f.heartbeat(&other));
+        assert!(one.is_err() && other.is_err());
+        assert!(start.elapsed() < TIMEOUT);
+        settle().await;
+        for store in &f.stores {
+            assert_eq!(store.calls("holders"), reads, "{fault:?}");
+        }
+    }
+}
