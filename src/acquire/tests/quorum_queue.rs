@@ -1,6 +1,6 @@
 //! Processes that wait in the queue of a quorum.
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, select_all};
 use parking_lot::Mutex;
 
 use super::*;
@@ -89,5 +89,65 @@ async fn p13_a_queued_waiter_survives_a_link_that_slows_down_within_the_command_
         };
         let both = timeout(4 * OUTAGE_LIMIT, join(waiter.lock(), incident)).await;
         both.expect("the waiter should get the lock");
+    }
+}
+
+/// Spreads `count` processes evenly over the queues of the first `queues` of three servers, and fails
+/// the other servers.
+async fn processes_in_queues(count: usize, queues: usize) -> Vec<Process> {
+    let mut servers = quorum_servers(3);
+    inject(&servers[..queues], LINK);
+    inject(&servers[queues..], InjectedFault::Fail);
+    let mut processes = Vec::new();
+    for _ in 0..count {
+        servers[..queues].rotate_left(1);
+        processes.push(Process::new(&servers).await);
+    }
+    processes
+}
+
+/// Queues the other processes behind the first, and checks that one acquires after its release.
+async fn assert_handover_within(limit: Duration, processes: &[Process]) {
+    let held = processes[0].lock().await;
+    let waiters = processes[1..].iter().map(|it| Box::pin(it.lock()));
+    let release = async {
+        sleep(SECOND).await;
+        held.release().await.unwrap();
+    };
+    let handover = timeout(SECOND + limit, join(select_all(waiters), release)).await;
+    assert!(
+        handover.is_ok(),
+        "T2: a waiter must get the lock within {limit:?}"
+    );
+}
+
+/// The limit is too short for the waiters to leave one nomination at a time.
+#[tokio::test(start_paused = true)]
+async fn p11_long_queues_on_different_servers_do_not_block_each_other() {
+    for queues in [2, 3] {
+        let processes = processes_in_queues(16 * queues, queues).await;
+        assert_handover_within(7 * SECOND, &processes).await;
+    }
+}
+
+/// These waiters do not ask for the holder, because their processes keep hearing from a majority.
+/// Each one only leaves its queue after its nomination.
+#[tokio::test(start_paused = true)]
+async fn p11_queues_on_different_servers_drain_while_the_processes_use_other_keys() {
+    let processes = processes_in_queues(24, 2).await;
+    let key = Arc::new(Key::new("", "other".to_owned()));
+    let other_work = processes.iter().map(async |process| {
+        loop {
+            let backend = &process.core.backend;
+            backend
+                .holders(&key, Kind::Mutex, 1, TIMEOUT)
+                .await
+                .unwrap();
+            sleep(SECOND / 2).await;
+        }
+    });
+    tokio::select! {
+        _ = join_all(other_work) => unreachable!(),
+        () = assert_handover_within(30 * SECOND, &processes) => {}
     }
 }

@@ -134,7 +134,7 @@ struct QueuedClaim {
     /// The server whose queue the claim is in.
     member: usize,
     entry: WaiterEntry,
-    /// When the claim first failed to win a majority while nominated.
+    /// When the claim first saw its own nomination fail, or found the queues deadlocked.
     first_failed_nomination: Option<Instant>,
 }
 
@@ -364,8 +364,8 @@ impl ClaimState {
         state.queued.as_ref().map(|queued| f(&queued.entry))
     }
 
-    /// Records that the claim failed to win a majority while nominated. Returns the time since the
-    /// first such failure, or `None` if the claim is not in a queue.
+    /// Records that the claim failed to win a majority while nominated, or found the queues
+    /// deadlocked. Returns the time since that first happened, or `None` if it is not in a queue.
     pub(super) fn record_failed_nomination(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         let since = &mut state.queued.as_mut()?.first_failed_nomination;

@@ -35,6 +35,20 @@ impl Verdict {
     }
 }
 
+/// What the servers have reported about a lock and its queues.
+pub(super) struct Survey {
+    verdict: Verdict,
+    /// Whether waiters are using so many queues that none of them can win a majority. A server with
+    /// waiters passes its key from one to the next, and never votes for a waiter of another queue.
+    pub(super) is_deadlocked: bool,
+}
+
+impl Survey {
+    pub(super) fn into_holder(self) -> Result<Option<Holder>, Fault> {
+        Ok(self.verdict.into_holders()?.holders.into_iter().next())
+    }
+}
+
 impl Quorum {
     /// Returns the holder that a majority agrees on. Intended for a waiter that will ask again.
     ///
@@ -45,6 +59,11 @@ impl Quorum {
         key: &Arc<Key>,
         timeout: Duration,
     ) -> Result<Option<Holder>, Fault> {
+        self.survey(key, timeout).await?.into_holder()
+    }
+
+    /// Like [`holder`](Self::holder), but also reports whether the queues are deadlocked.
+    pub(super) async fn survey(&self, key: &Arc<Key>, timeout: Duration) -> Result<Survey, Fault> {
         let requests = self.send_to_all(|server| {
             let key = Arc::clone(key);
             async move {
@@ -54,8 +73,7 @@ impl Quorum {
                 server.timed(Access::Read, request).await
             }
         });
-        let verdict = self.agree_on_holders(requests, Stragglers::Skip).await?;
-        Ok(verdict.into_holders()?.holders.into_iter().next())
+        self.agree_on_holders(requests, Stragglers::Skip).await
     }
 
     /// Asks every server for the holder and the waiters. See
@@ -88,7 +106,8 @@ impl Quorum {
                 server.record(Access::Read, request.await)
             }
         });
-        self.agree_on_holders(requests, Stragglers::Await).await
+        let survey = self.agree_on_holders(requests, Stragglers::Await).await?;
+        Ok(survey.verdict)
     }
 
     /// Like [`mutex_holders`](Self::mutex_holders), but also asks to be notified when the key
@@ -109,9 +128,9 @@ impl Quorum {
                 Ok(reply.holders)
             }
         });
-        let verdict = self.agree_on_holders(requests, Stragglers::Await).await?;
+        let survey = self.agree_on_holders(requests, Stragglers::Await).await?;
         Ok(WatchReply {
-            holders: verdict.into_holders()?,
+            holders: survey.verdict.into_holders()?,
             is_tracked: do_all_track.load(Ordering::Relaxed),
         })
     }
@@ -122,11 +141,12 @@ impl Quorum {
         &self,
         mut requests: FanOut<Result<Holders, Fault>>,
         stragglers: Stragglers,
-    ) -> Result<Verdict, Fault> {
+    ) -> Result<Survey, Fault> {
         let mut found = Holders::default();
         // One entry per server that has replied, which is `None` if the key is free there.
         let mut named: Vec<Option<Holder>> = Vec::new();
         let mut faults = Vec::new();
+        let mut queues = 0;
         let start = Instant::now();
         let mut deadline = None;
         loop {
@@ -142,6 +162,7 @@ impl Quorum {
                     continue;
                 }
             };
+            queues += usize::from(reply.waiting > 0 && !reply.holders.is_empty());
             if reply.waiting > found.waiting {
                 (found.waiting, found.waiters) = (reply.waiting, reply.waiters);
             }
@@ -168,7 +189,10 @@ impl Quorum {
                 // A follower sends nothing else to most servers, so these requests have to run to
                 // their end to show that a server has stopped replying.
                 requests.finish_in_background();
-                return Ok(Verdict::Agreed(found));
+                return Ok(Survey {
+                    verdict: Verdict::Agreed(found),
+                    is_deadlocked: false,
+                });
             }
             if stragglers == Stragglers::Skip && named.len() == self.majority {
                 deadline = Some(self.straggler_deadline(start, &requests));
@@ -193,11 +217,17 @@ impl Quorum {
         };
         let possible = named.iter().flatten().filter(may_have_majority);
         let values: Vec<_> = possible.map(|holder| holder.value.clone()).collect();
-        if values.is_empty() {
-            return Ok(Verdict::Agreed(found));
-        }
-        let fault = self.no_majority(&faults);
-        Ok(Verdict::Undecided { values, fault })
+        let verdict = if values.is_empty() {
+            Verdict::Agreed(found)
+        } else {
+            let fault = self.no_majority(&faults);
+            Verdict::Undecided { values, fault }
+        };
+        let rival_queues = queues.saturating_sub(1);
+        Ok(Survey {
+            verdict,
+            is_deadlocked: named.len() - rival_queues < self.majority,
+        })
     }
 }
 

@@ -35,6 +35,11 @@
 //!    short of a majority. They stay out of the queue until the holder has its key on the queue
 //!    server. If they came back earlier and there were many processes, one of them would always
 //!    be nominated there.
+//!
+//!    Several queues can also be [deadlocked](Survey::is_deadlocked) until they have drained. A
+//!    waiter that sees this twice leaves without waiting for its nomination. Once is not enough,
+//!    because two queues are briefly in use whenever the queue moves. The period starts again for
+//!    as long as the deadlock lasts.
 //! 5. The key on the queue server can be stale, meaning that no majority has it. This happens if a
 //!    release never reached that server, or if the server was down and came back with its old data.
 //!    A waiter that is still first on its next heartbeat therefore asks all servers who the holder
@@ -49,6 +54,8 @@
 //! * **T2 No contender waits forever.** Every wait is bounded by a heartbeat or a poll. A queue is
 //!   abandoned if its server does not reply or other contenders are not using it. A waiter that
 //!   dies is skipped after its waiter TTL, or after the lock's TTL if it dies while nominated.
+//!   Deadlocked queues drain within seconds, or one nomination at a time if the processes are busy
+//!   with other keys and so never ask for the holder. The next holder is then chosen at random.
 //! * **T3 Nothing is left behind.** A contender that may be in a server's queue sends `leave`,
 //!   which removes it and passes on any lock that it was granted. A grant to a contender that has
 //!   already left is passed on too.
@@ -65,6 +72,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::quorum::claim_state::{ClaimState, Vote, state_of};
+use crate::backend::quorum::holder::Survey;
 use crate::backend::quorum::waiters::WaiterEntry;
 use crate::backend::quorum::{ACQUIRE_TTL_DIVISOR, Quorum};
 use crate::backend::server_health::Access;
@@ -169,12 +177,18 @@ impl Quorum {
             Some(true) => Poll::Ready(()),
             _ => Poll::Pending,
         });
-        let holder = tokio::select! {
+        let survey = tokio::select! {
             biased;
             () = notified => return Ok(QueueStep::Nominated),
-            holder = self.holder(&claim.key, timeout) => holder,
+            survey = self.survey(&claim.key, timeout) => survey,
         };
-        match holder {
+        if survey.as_ref().is_ok_and(|survey| survey.is_deadlocked) {
+            self.on_failed_nomination(state);
+            if state.has_ended() {
+                return Ok(QueueStep::KeepWaiting(restart_with_new_claim(state)));
+            }
+        }
+        match survey.and_then(Survey::into_holder) {
             Ok(None) if is_first => Ok(QueueStep::NoHolder),
             Err(fault) if self.is_majority_silent() => Err(fault),
             _ => Ok(QueueStep::KeepWaiting(reply)),
@@ -212,16 +226,20 @@ impl Quorum {
         self.last_majority.lock().elapsed() > MAX_MAJORITY_SILENCE
     }
 
-    /// Called when a waiter failed to win a majority while nominated. If the nomination has lasted
-    /// too long, this process's contenders leave the queue (step 4).
+    /// Called when a waiter failed to win a majority while nominated, or saw that no nominated waiter
+    /// can. If that has lasted too long, this process's contenders leave the queue (step 4).
     fn on_failed_nomination(&self, state: &ClaimState) {
         if state
             .record_failed_nomination()
             .is_some_and(|lasted| lasted > MAX_NOMINATION)
         {
-            *self.queueless_until.lock() = Some(Instant::now() + QUEUELESS_PERIOD);
+            self.start_queueless_period();
             state.end();
         }
+    }
+
+    fn start_queueless_period(&self) {
+        *self.queueless_until.lock() = Some(Instant::now() + QUEUELESS_PERIOD);
     }
 
     /// Sends a heartbeat to the queue server, falling back to the next server if it fails. Returns
@@ -376,9 +394,14 @@ impl Quorum {
         if state.queue_member().is_some() {
             return Ok(restart_with_new_claim(state));
         }
+        let survey = self.survey(&claim.key, timeout).await;
+        if survey.as_ref().is_ok_and(|survey| survey.is_deadlocked) {
+            // The queues would never drain if we rejoined before the other waiters have left.
+            self.start_queueless_period();
+        }
         // Do not make an attempt while there is a holder, because the keys that it would set on a
         // minority of the servers would block the holder's repairs.
-        if let Ok(Some(holder)) = self.holder(&claim.key, timeout).await {
+        if let Ok(Some(holder)) = survey.and_then(Survey::into_holder) {
             return Ok(polling_reply(holder.ttl));
         }
         let attempt = self.acquire(claim, fences, timeout).await?;
