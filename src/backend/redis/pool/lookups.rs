@@ -89,7 +89,7 @@ impl Lookups {
         Ok(Resolved { addresses, delay })
     }
 
-    /// Returns the [delay](Resolved::delay) of the most recent answer.
+    /// Returns the [delay](Resolved::delay) of the most recent lookup that was answered or was slow.
     pub(crate) fn last_delay(&self) -> Duration {
         *self.last_delay.lock()
     }
@@ -144,6 +144,7 @@ impl Lookups {
         *self.waiting_for.lock() = if began.elapsed() < SLOW_LOOKUP {
             WaitingFor::Nothing
         } else {
+            *self.last_delay.lock() = began.elapsed();
             WaitingFor::Dns(late())
         };
         Err(fault)

@@ -10,7 +10,7 @@ use crate::backend::redis::router::Router;
 use crate::backend::redis::script::Script;
 use crate::backend::redis::server::Server;
 
-/// After a lookup that took longer than this, reaching a new master would delay a renewal more than
+/// If lookups take longer than this, reaching a new master would delay a renewal more than
 /// waiting for the failover does.
 const MAX_DNS_DELAY: Duration = Duration::from_secs(2);
 
@@ -38,9 +38,7 @@ impl Server {
         let Router::One(connections) = &self.router else {
             return false;
         };
-        connections
-            .lookups()
-            .any(|host| host.last_delay() > MAX_DNS_DELAY)
+        connections.expected_dns_delay() > MAX_DNS_DELAY
     }
 
     /// Returns how much time to add to the timeout of a script that is held back.
