@@ -1,6 +1,6 @@
 //! Processes that wait in the queue of a quorum.
 
-use futures_util::future::{join, join_all, select_all};
+use futures_util::future::{join, join_all, select_all, try_join_all};
 use parking_lot::Mutex;
 
 use super::*;
@@ -93,8 +93,8 @@ async fn p13_a_queued_waiter_survives_a_link_that_slows_down_within_the_command_
 }
 
 /// Spreads `count` processes evenly over the queues of the first `queues` of three servers, and fails
-/// the other servers.
-async fn processes_in_queues(count: usize, queues: usize) -> Vec<Process> {
+/// the other servers. Also returns the servers that work.
+async fn processes_in_queues(count: usize, queues: usize) -> (Vec<Process>, Vec<Arc<Faulty>>) {
     let mut servers = quorum_servers(3);
     inject(&servers[..queues], LINK);
     inject(&servers[queues..], InjectedFault::Fail);
@@ -103,30 +103,70 @@ async fn processes_in_queues(count: usize, queues: usize) -> Vec<Process> {
         servers[..queues].rotate_left(1);
         processes.push(Process::new(&servers).await);
     }
-    processes
+    servers.truncate(queues);
+    (processes, servers)
 }
 
-/// Queues the other processes behind the first, and checks that one acquires after its release.
-async fn assert_handover_within(limit: Duration, processes: &[Process]) {
+/// Queues the other processes behind the first, and waits until one acquires after its release. The
+/// waiters end up retrying at random, so `limit` only applies to the draining of their queues.
+async fn assert_drained_within(limit: Duration, processes: &[Process], servers: &[Arc<Faulty>]) {
     let held = processes[0].lock().await;
     let waiters = processes[1..].iter().map(|it| Box::pin(it.lock()));
+    let key = Arc::new(Key::new("", "k".to_owned()));
+    let drained = async {
+        loop {
+            let replies = servers
+                .iter()
+                .map(|it| it.memory.holders(&key, Kind::Mutex, 1, TIMEOUT));
+            let replies = try_join_all(replies).await.unwrap();
+            if replies.iter().any(|it| it.waiting == 0) {
+                return;
+            }
+            sleep(HOLD).await;
+        }
+    };
     let release = async {
         sleep(SECOND).await;
         held.release().await.unwrap();
+        timeout(limit, drained)
+            .await
+            .expect("T2: a queue must drain");
     };
-    let handover = timeout(SECOND + limit, join(select_all(waiters), release)).await;
-    assert!(
-        handover.is_ok(),
-        "T2: a waiter must get the lock within {limit:?}"
-    );
+    let handover = timeout(120 * SECOND, join(select_all(waiters), release)).await;
+    assert!(handover.is_ok(), "T2: a waiter must get the lock");
 }
 
 /// The limit is too short for the waiters to leave one nomination at a time.
 #[tokio::test(start_paused = true)]
 async fn p11_long_queues_on_different_servers_do_not_block_each_other() {
     for queues in [2, 3] {
-        let processes = processes_in_queues(16 * queues, queues).await;
-        assert_handover_within(7 * SECOND, &processes).await;
+        let (processes, servers) = processes_in_queues(16 * queues, queues).await;
+        assert_drained_within(7 * SECOND, &processes, &servers).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn p11_deadlocked_queues_do_not_keep_a_process_from_queueing_for_another_key() {
+    let (processes, servers) = processes_in_queues(32, 2).await;
+    assert_drained_within(7 * SECOND, &processes, &servers).await;
+
+    let key = Arc::new(Key::new("", "other".to_owned()));
+    let options = Options::default().check(None, Kind::Mutex).unwrap();
+    let lock = |number: usize| acquire(&processes[number].core, &key, &options, Wait::Unbounded);
+    let _held = lock(0).await.unwrap();
+    let holders = async {
+        sleep(SECOND / 4).await;
+        let backend = &processes[0].core.backend;
+        backend
+            .holders(&key, Kind::Mutex, 1, TIMEOUT)
+            .await
+            .unwrap()
+    };
+    // These share one queue. Those that were nominated still ignore the queues of all keys.
+    let waiters = join_all((1..32).step_by(2).map(lock));
+    tokio::select! {
+        _ = waiters => unreachable!(),
+        holders = holders => assert!(holders.waiting >= 3, "only {} queued", holders.waiting),
     }
 }
 
@@ -134,7 +174,7 @@ async fn p11_long_queues_on_different_servers_do_not_block_each_other() {
 /// Each one only leaves its queue after its nomination.
 #[tokio::test(start_paused = true)]
 async fn p11_queues_on_different_servers_drain_while_the_processes_use_other_keys() {
-    let processes = processes_in_queues(24, 2).await;
+    let (processes, servers) = processes_in_queues(24, 2).await;
     let key = Arc::new(Key::new("", "other".to_owned()));
     let other_work = processes.iter().map(async |process| {
         loop {
@@ -148,6 +188,6 @@ async fn p11_queues_on_different_servers_drain_while_the_processes_use_other_key
     });
     tokio::select! {
         _ = join_all(other_work) => unreachable!(),
-        () = assert_handover_within(30 * SECOND, &processes) => {}
+        () = assert_drained_within(30 * SECOND, &processes, &servers) => {}
     }
 }

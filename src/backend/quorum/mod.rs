@@ -72,6 +72,7 @@ mod split_vote;
 mod votes;
 mod waiters;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -119,6 +120,9 @@ pub(crate) struct Quorum {
     /// Until this time, contenders retry at random intervals instead of queueing. Set when a
     /// contender has been nominated for too long without getting the lock (see [`nomination`]).
     queueless_until: Mutex<Option<Instant>>,
+    /// Like `queueless_until`, but for individual keys whose queues are deadlocked. That can last
+    /// much longer, and must not keep the contenders for other keys from queueing.
+    deadlocked_until: Mutex<HashMap<Arc<str>, Instant>>,
     /// When a majority last replied.
     last_majority: Mutex<Instant>,
 }
@@ -134,6 +138,7 @@ impl Quorum {
         Self {
             waiters: Arc::clone(&listener.waiters),
             queueless_until: Mutex::default(),
+            deadlocked_until: Mutex::default(),
             last_majority: Mutex::new(Instant::now()),
             majority,
             name,

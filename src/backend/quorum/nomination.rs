@@ -38,8 +38,8 @@
 //!
 //!    Several queues can also be [deadlocked](Survey::is_deadlocked) until they have drained. A
 //!    waiter that sees this twice leaves without waiting for its nomination. Once is not enough,
-//!    because two queues are briefly in use whenever the queue moves. The period starts again for
-//!    as long as the deadlock lasts.
+//!    because two queues are briefly in use whenever the queue moves. It stays out until it has
+//!    seen no deadlock for [`QUEUELESS_PERIOD`]. This does not affect the waiters for other keys.
 //! 5. The key on the queue server can be stale, meaning that no majority has it. This happens if a
 //!    release never reached that server, or if the server was down and came back with its old data.
 //!    A waiter that is still first on its next heartbeat therefore asks all servers who the holder
@@ -56,6 +56,7 @@
 //!   dies is skipped after its waiter TTL, or after the lock's TTL if it dies while nominated.
 //!   Deadlocked queues drain within seconds, or one nomination at a time if the processes are busy
 //!   with other keys and so never ask for the holder. The next holder is then chosen at random.
+//!   Processes that run a release before 0.3.9 rejoin too early, and can keep a deadlock alive.
 //! * **T3 Nothing is left behind.** A contender that may be in a server's queue sends `leave`,
 //!   which removes it and passes on any lock that it was granted. A grant to a contender that has
 //!   already left is passed on too.
@@ -182,11 +183,9 @@ impl Quorum {
             () = notified => return Ok(QueueStep::Nominated),
             survey = self.survey(&claim.key, timeout) => survey,
         };
-        if survey.as_ref().is_ok_and(|survey| survey.is_deadlocked) {
-            self.on_failed_nomination(state);
-            if state.has_ended() {
-                return Ok(QueueStep::KeepWaiting(restart_with_new_claim(state)));
-            }
+        if survey.as_ref().is_ok_and(|survey| survey.is_deadlocked) && keeps_failing(state) {
+            self.on_deadlock(&claim.key);
+            return Ok(QueueStep::KeepWaiting(restart_with_new_claim(state)));
         }
         match survey.and_then(Survey::into_holder) {
             Ok(None) if is_first => Ok(QueueStep::NoHolder),
@@ -226,20 +225,23 @@ impl Quorum {
         self.last_majority.lock().elapsed() > MAX_MAJORITY_SILENCE
     }
 
-    /// Called when a waiter failed to win a majority while nominated, or saw that no nominated waiter
-    /// can. If that has lasted too long, this process's contenders leave the queue (step 4).
+    /// Called when a waiter failed to win a majority while nominated. If the nomination has lasted
+    /// too long, this process's contenders leave the queue (step 4).
     fn on_failed_nomination(&self, state: &ClaimState) {
-        if state
-            .record_failed_nomination()
-            .is_some_and(|lasted| lasted > MAX_NOMINATION)
-        {
-            self.start_queueless_period();
+        if keeps_failing(state) {
+            *self.queueless_until.lock() = Some(Instant::now() + QUEUELESS_PERIOD);
             state.end();
         }
     }
 
-    fn start_queueless_period(&self) {
-        *self.queueless_until.lock() = Some(Instant::now() + QUEUELESS_PERIOD);
+    /// Keeps this process's contenders for `key` out of the queues (step 4).
+    fn on_deadlock(&self, key: &Key) {
+        let now = Instant::now();
+        let mut keys = self.deadlocked_until.lock();
+        let previous = keys.insert(Arc::clone(key.name()), now + QUEUELESS_PERIOD);
+        if previous.is_none() {
+            keys.retain(|_, until| now < *until);
+        }
     }
 
     /// Sends a heartbeat to the queue server, falling back to the next server if it fails. Returns
@@ -350,6 +352,10 @@ impl Quorum {
 
     /// Returns whether contenders should retry at random intervals instead of queueing (step 4).
     async fn ignores_queues(&self, key: &Arc<Key>, timeout: Duration) -> bool {
+        let deadlocked_until = self.deadlocked_until.lock().get(key.name()).copied();
+        if deadlocked_until.is_some_and(|until| Instant::now() < until) {
+            return true;
+        }
         let Some(period_end) = *self.queueless_until.lock() else {
             return false;
         };
@@ -397,7 +403,7 @@ impl Quorum {
         let survey = self.survey(&claim.key, timeout).await;
         if survey.as_ref().is_ok_and(|survey| survey.is_deadlocked) {
             // The queues would never drain if we rejoined before the other waiters have left.
-            self.start_queueless_period();
+            self.on_deadlock(&claim.key);
         }
         // Do not make an attempt while there is a holder, because the keys that it would set on a
         // minority of the servers would block the holder's repairs.
@@ -407,6 +413,13 @@ impl Quorum {
         let attempt = self.acquire(claim, fences, timeout).await?;
         Ok(to_heartbeat_reply(attempt))
     }
+}
+
+/// Records that a nomination has failed or cannot succeed. Returns `true` if that first happened more
+/// than [`MAX_NOMINATION`] ago.
+fn keeps_failing(state: &ClaimState) -> bool {
+    let lasted = state.record_failed_nomination();
+    lasted.is_some_and(|lasted| lasted > MAX_NOMINATION)
 }
 
 fn to_heartbeat_reply(attempt: Attempt) -> HeartbeatReply {
