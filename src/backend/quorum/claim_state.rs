@@ -134,8 +134,10 @@ struct QueuedClaim {
     /// The server whose queue the claim is in.
     member: usize,
     entry: WaiterEntry,
-    /// When the claim first saw its own nomination fail, or found the queues deadlocked.
+    /// When the claim first failed to win a majority while nominated.
     first_failed_nomination: Option<Instant>,
+    /// Since when each of the claim's surveys has found the queues deadlocked.
+    deadlocked_since: Option<Instant>,
 }
 
 impl ClaimState {
@@ -348,6 +350,7 @@ impl ClaimState {
             member,
             entry: entry(),
             first_failed_nomination: None,
+            deadlocked_since: None,
         });
         queued.member == member
     }
@@ -364,8 +367,17 @@ impl ClaimState {
         state.queued.as_ref().map(|queued| f(&queued.entry))
     }
 
-    /// Records that the claim failed to win a majority while nominated, or found the queues
-    /// deadlocked. Returns the time since that first happened, or `None` if it is not in a queue.
+    /// Records whether the queues are deadlocked. Returns for how long they have been, or `None` if
+    /// they are not, or if the claim is not in a queue.
+    pub(super) fn record_survey(&self, is_deadlocked: bool) -> Option<Duration> {
+        let mut state = self.state.lock();
+        let since = &mut state.queued.as_mut()?.deadlocked_since;
+        *since = is_deadlocked.then(|| since.unwrap_or_else(Instant::now));
+        since.map(|since| since.elapsed())
+    }
+
+    /// Records that the claim failed to win a majority while nominated. Returns the time since the
+    /// first such failure, or `None` if the claim is not in a queue.
     pub(super) fn record_failed_nomination(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         let since = &mut state.queued.as_mut()?.first_failed_nomination;

@@ -183,7 +183,10 @@ impl Quorum {
             () = notified => return Ok(QueueStep::Nominated),
             survey = self.survey(&claim.key, timeout) => survey,
         };
-        if survey.as_ref().is_ok_and(|survey| survey.is_deadlocked) && keeps_failing(state) {
+        if let Ok(survey) = &survey
+            && let Some(lasted) = state.record_survey(survey.is_deadlocked)
+            && lasted > MAX_NOMINATION
+        {
             self.on_deadlock(&claim.key);
             return Ok(QueueStep::KeepWaiting(restart_with_new_claim(state)));
         }
@@ -228,7 +231,10 @@ impl Quorum {
     /// Called when a waiter failed to win a majority while nominated. If the nomination has lasted
     /// too long, this process's contenders leave the queue (step 4).
     fn on_failed_nomination(&self, state: &ClaimState) {
-        if keeps_failing(state) {
+        if state
+            .record_failed_nomination()
+            .is_some_and(|lasted| lasted > MAX_NOMINATION)
+        {
             *self.queueless_until.lock() = Some(Instant::now() + QUEUELESS_PERIOD);
             state.end();
         }
@@ -413,13 +419,6 @@ impl Quorum {
         let attempt = self.acquire(claim, fences, timeout).await?;
         Ok(to_heartbeat_reply(attempt))
     }
-}
-
-/// Records that a nomination has failed or cannot succeed. Returns `true` if that first happened more
-/// than [`MAX_NOMINATION`] ago.
-fn keeps_failing(state: &ClaimState) -> bool {
-    let lasted = state.record_failed_nomination();
-    lasted.is_some_and(|lasted| lasted > MAX_NOMINATION)
 }
 
 fn to_heartbeat_reply(attempt: Attempt) -> HeartbeatReply {
