@@ -257,7 +257,8 @@ impl Locker {
     /// moment a sentinel starts a failover until the switch is announced, for at most 2 s. Only
     /// renewals and queries about holders are still sent. A commit or a release may be held back
     /// for longer than [`command_timeout`](Builder::command_timeout), and if the lease expires
-    /// while its release is held back, `unlock` reports the lock as lost.
+    /// while its release is held back, `unlock` reports the lock as lost. With
+    /// [slow DNS](crate::guide::failures#dns-is-slow-or-down), renewals are held back as well.
     ///
     /// This protection is best effort, because the locker can miss the sentinel's notification. You
     /// should still [pause writes](crate::guide::deployments#planned-maintenance) before a manual

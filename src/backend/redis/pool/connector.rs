@@ -264,7 +264,7 @@ impl Connector {
         Err(fault)
     }
 
-    /// Tells the endpoint that an attempt has failed, and adds the origin of the address to the fault.
+    /// Tells the endpoint about a failed attempt, and adds the address's origin to the fault.
     fn on_failure(&self, mut fault: Fault, server: &str, address: &ConnectionAddr) -> Fault {
         if !fault.permanent {
             self.endpoint.on_unavailable(server);
