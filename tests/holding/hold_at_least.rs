@@ -302,8 +302,8 @@ async fn every_server_of_a_quorum_keeps_the_key() {
     let taken: Vec<_> = servers.0.iter().map(clock).collect();
     first.unlock().await.unwrap();
     let guard = done(waiter).await;
-    eventually("all three servers have the key", || {
-        servers.with_key(lock.key()) == 3
+    eventually("all three servers have the new holder's value", || {
+        servers.all_have(guard.key(), guard.value())
     })
     .await;
     // One server has lost the key, so it has nothing to keep.

@@ -113,12 +113,7 @@ async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
     // Only the test renews, so a waiter is the first to take the free key.
     let lock = locker.mutex(unique_key()).ttl(TTL).auto_renew(false);
     let guard = lock.lock().await.unwrap();
-    let is_everywhere = || {
-        let values = servers.values(lock.key());
-        values
-            .iter()
-            .all(|value| value.as_deref() == Some(guard.value()))
-    };
+    let is_everywhere = || servers.all_have(guard.key(), guard.value());
     eventually("every server has the holder's value", is_everywhere).await;
     let mut waiters = Vec::new();
     for _ in 0..WAITERS {

@@ -444,9 +444,7 @@ async fn a_grant_by_a_bare_majority_is_repaired_without_waiting_for_a_renewal() 
     .await;
     let () = servers.0[0].command(&["DEL", lock.key()]);
     eventually("every server has the key", || {
-        let values = servers.values(lock.key());
-        let is_ours = |value: &Option<String>| value.as_deref() == Some(guard.value());
-        values.iter().all(is_ours)
+        servers.all_have(guard.key(), guard.value())
     })
     .await;
     let fence = format!("{{{}}}:fence", lock.key());

@@ -18,9 +18,7 @@ fn proxies(servers: &Servers) -> Vec<Proxy> {
 
 async fn until_everywhere(servers: &Servers, guard: &LockGuard) {
     eventually("every server has the key", || {
-        let values = servers.values(guard.key());
-        let is_ours = |value: &Option<String>| value.as_deref() == Some(guard.value());
-        values.iter().all(is_ours)
+        servers.all_have(guard.key(), guard.value())
     })
     .await;
 }

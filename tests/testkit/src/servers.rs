@@ -38,6 +38,13 @@ impl Servers {
         self.values(key).iter().flatten().count()
     }
 
+    /// Returns whether `key` has `value` on every server. Use this after the lock has changed hands,
+    /// because a minority of the servers may still have the previous holder's value.
+    pub fn all_have(&self, key: &str, value: &str) -> bool {
+        let values = self.values(key);
+        values.iter().all(|found| found.as_deref() == Some(value))
+    }
+
     /// Returns the value of `key` on each server.
     pub fn values(&self, key: &str) -> Vec<Option<String>> {
         self.0.iter().map(|server| server.get(key)).collect()
