@@ -274,3 +274,50 @@ async fn heartbeats_that_time_out_together_measure_each_member_once_in_the_backg
         }
     }
 }
+
+/// Returns a waiter on the first member that has seen a rival queue on the second once, a while ago.
+/// The third member is down.
+async fn waiter_that_saw_a_deadlock_once(f: &Fixture) -> Arc<Claim> {
+    f.stores[2].always(Some(InjectedFault::Fail));
+    f.taken_at(0, "nominee").await;
+    f.taken_at(1, "rival nominee").await;
+    let (claim, rival) = (f.claim("a"), f.claim("rival"));
+    let memory = &f.stores[1].memory;
+    let queued = memory.enqueue(&rival, Fences::floor(1), TIMEOUT).await;
+    assert!(matches!(queued, Ok(HeartbeatReply::Waiting(_))));
+    // The first heartbeat only joins the queue.
+    for _ in 0..2 {
+        assert!(stays_queued(f, &claim).await);
+    }
+    tokio::time::advance(TIMEOUT / 2).await;
+    claim
+}
+
+async fn stays_queued(f: &Fixture, claim: &Arc<Claim>) -> bool {
+    let heartbeat = f.heartbeat(claim).await;
+    assert!(matches!(heartbeat, Ok(HeartbeatReply::Waiting(_))));
+    !f.quorum.is_spent(claim)
+}
+
+#[tokio::test(start_paused = true)]
+async fn p11_a_waiter_only_leaves_its_queue_if_a_deadlock_lasts() {
+    let f = Fixture::new(3);
+    let claim = waiter_that_saw_a_deadlock_once(&f).await;
+    // The third member is back for a moment, and gives the nominee a majority.
+    f.taken_at(2, "nominee").await;
+    f.stores[2].always(None);
+    assert!(stays_queued(&f, &claim).await);
+    f.stores[2].always(Some(InjectedFault::Fail));
+    assert!(stays_queued(&f, &claim).await, "this is a new deadlock");
+    tokio::time::advance(TIMEOUT / 2).await;
+    assert!(!stays_queued(&f, &claim).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn p11_an_earlier_deadlock_does_not_shorten_a_nomination() {
+    let f = Fixture::new(3);
+    let claim = waiter_that_saw_a_deadlock_once(&f).await;
+    f.remove_key_at(0);
+    assert!(stays_queued(&f, &claim).await);
+    assert_eq!(f.value_at(0).await.as_deref(), Some("a"));
+}
