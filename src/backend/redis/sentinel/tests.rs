@@ -1,8 +1,8 @@
-//! Tests how rounds and announcements change the known master.
+//! Tests how rounds and announcements change the known master, and how long finding it takes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use redis::IntoConnectionInfo;
+use redis::{ConnectionAddr, IntoConnectionInfo};
 
 use super::*;
 use crate::backend::Grant;
@@ -24,14 +24,21 @@ impl PushListener for ServerChanges {
 }
 
 fn sentinels() -> (Arc<Sentinels>, Arc<Connections>, Arc<ServerChanges>) {
+    sentinels_at(&["redis://127.0.0.1/"], Resolver::default())
+}
+
+fn sentinels_at(
+    urls: &[&str],
+    resolver: Resolver,
+) -> (Arc<Sentinels>, Arc<Connections>, Arc<ServerChanges>) {
     let parse = |url: &str| Ok(url.into_connection_info().unwrap());
-    let deployment = Deployment::new(["redis://127.0.0.1/"], "mymaster", parse);
+    let deployment = Deployment::new(urls.iter().copied(), "mymaster", parse);
     let options = ConnectOptions {
         command_timeout: Duration::from_secs(1),
         credentials: None,
         tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
         address_map: None,
-        resolver: Resolver::default(),
+        resolver,
         restart_grace: None,
         required_replicas: None,
     };
@@ -121,4 +128,31 @@ async fn late_announcements_do_not_count_against_the_new_master() {
         sentinels.failover_ends_by(),
         Some(Instant::now() + MAX_FAILOVER)
     );
+}
+
+/// Renewals are held back during a failover if this delay is long, which can cost a short lease.
+#[tokio::test(start_paused = true)]
+async fn the_expected_dns_delay_is_that_of_the_fastest_sentinel_and_the_master() {
+    const SLOW: Duration = Duration::from_secs(5);
+    let resolver = Resolver::new(|host, port| async move {
+        if host == "slow" {
+            tokio::time::sleep(SLOW).await;
+        }
+        Ok(vec![([127, 0, 0, 1], port).into()])
+    });
+    let (_sentinels, connections, _) = sentinels_at(&["redis://a/", "redis://b/"], resolver);
+    // The master comes first.
+    for (hosts, expected) in [
+        (["fast", "slow", "fast"], Duration::ZERO),
+        (["fast", "slow", "slow"], SLOW),
+        (["slow", "slow", "slow"], 2 * SLOW),
+        (["slow", "fast", "slow"], SLOW),
+    ] {
+        for (lookups, host) in connections.lookups().zip(hosts) {
+            let (name, address) = (host.into(), ConnectionAddr::Tcp(host.to_owned(), 1));
+            let lookup = lookups.resolve(&name, &address, Instant::now());
+            lookup.await.unwrap();
+        }
+        assert_eq!(connections.expected_dns_delay(), expected, "{hosts:?}");
+    }
 }
