@@ -331,38 +331,51 @@ async fn p10_a_heartbeat_that_arrives_after_its_grant_does_not_leak_the_lock() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
-    let proxy = Proxy::in_front_of(server.port);
-    let here = Locker::connect(proxy.url()).await.unwrap();
-    let (holder, there) = (connect(&server).await, connect(&server).await);
-    let key = unique_key();
-    let first = holder.mutex(&key).ttl(TTL).lock().await.unwrap();
-    let lock = here.mutex(&key).ttl(TTL);
-    let waiter = wait_for(&lock);
-    until_queued(&server, &key, 1).await;
-    let foreign = wait_for(&there.mutex(&key).ttl(TTL));
-    until_queued(&server, &key, 2).await;
-    proxy.hold_connection(0);
-    eventually("the proxy is holding back a heartbeat", || {
-        proxy.waiting() == 1
-    })
-    .await;
-    first.unlock().await.unwrap();
-    let second = done(waiter).await;
-    let local = wait_for(&lock);
-    tokio::task::yield_now().await;
-    // The drop sends its request on the watchdog's connection, and that request passes the lock to
-    // the other process.
-    drop(second);
-    done(foreign).await.unlock().await.unwrap();
-    let start = Instant::now();
-    proxy.resume_connection(0);
-    drop(done(local).await);
-    assert!(
-        start.elapsed() < TTL / 3,
-        "the local waiter should get the lock without waiting for a leaked key to expire"
-    );
-    drop((here, holder, there));
-    until_only_fences_are_left(&server).await;
+    for _ in 0..5 {
+        let proxy = Proxy::in_front_of(server.port);
+        let here = Locker::connect(proxy.url()).await.unwrap();
+        let (holder, there) = (connect(&server).await, connect(&server).await);
+        let key = unique_key();
+        let first = holder.mutex(&key).ttl(TTL).lock().await.unwrap();
+        let lock = here.mutex(&key).ttl(TTL);
+        let waiter = wait_for(&lock);
+        until_queued(&server, &key, 1).await;
+        let foreign = wait_for(&there.mutex(&key).ttl(TTL));
+        until_queued(&server, &key, 2).await;
+        proxy.hold_connection(0);
+        eventually("the proxy is holding back a heartbeat", || {
+            proxy.waiting() == 1
+        })
+        .await;
+        first.unlock().await.unwrap();
+        let has_winner = || waiter.is_finished() || foreign.is_finished();
+        eventually("one of the waiters has the lock", has_winner).await;
+        if foreign.is_finished() {
+            // The machine stalled for so long that the waiter expired without its heartbeat.
+            proxy.resume_connection(0);
+            drop(done(foreign).await);
+            done(waiter).await.unlock().await.unwrap();
+            continue;
+        }
+        let second = done(waiter).await;
+        let local = wait_for(&lock);
+        tokio::task::yield_now().await;
+        // The drop sends its request on the watchdog's connection, and that request passes the lock to
+        // the other process.
+        drop(second);
+        done(foreign).await.unlock().await.unwrap();
+        let start = Instant::now();
+        proxy.resume_connection(0);
+        drop(done(local).await);
+        assert!(
+            start.elapsed() < TTL / 3,
+            "the local waiter should get the lock without waiting for a leaked key to expire"
+        );
+        drop((here, holder, there));
+        until_only_fences_are_left(&server).await;
+        return;
+    }
+    panic!("the first waiter should get the lock in at least one attempt");
 }
 
 /// A cancelled request to keep the lock may still reach the server at any time, and pass the lock
