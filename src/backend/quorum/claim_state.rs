@@ -136,7 +136,7 @@ struct QueuedClaim {
     entry: WaiterEntry,
     /// When the claim first failed to win a majority while nominated.
     first_failed_nomination: Option<Instant>,
-    /// Since when each of the claim's surveys has found the queues deadlocked.
+    /// Since when each of the claim's successful surveys has found the queues deadlocked.
     deadlocked_since: Option<Instant>,
 }
 

@@ -37,9 +37,10 @@
 //!    be nominated there.
 //!
 //!    Several queues can also be [deadlocked](Survey::is_deadlocked) until they have drained. A
-//!    waiter that sees this twice leaves without waiting for its nomination. Once is not enough,
-//!    because two queues are briefly in use whenever the queue moves. It stays out until it has
-//!    seen no deadlock for [`QUEUELESS_PERIOD`]. This does not affect the waiters for other keys.
+//!    waiter that keeps seeing this for [`MAX_NOMINATION`] leaves without waiting for its
+//!    nomination. Seeing it once is not enough, because two queues are briefly in use whenever the
+//!    queue moves. The waiter stays out until it has seen no deadlock for [`QUEUELESS_PERIOD`]. This
+//!    does not affect the waiters for other keys.
 //! 5. The key on the queue server can be stale, meaning that no majority has it. This happens if a
 //!    release never reached that server, or if the server was down and came back with its old data.
 //!    A waiter that is still first on its next heartbeat therefore asks all servers who the holder
@@ -56,7 +57,8 @@
 //!   dies is skipped after its waiter TTL, or after the lock's TTL if it dies while nominated.
 //!   Deadlocked queues drain within seconds, or one nomination at a time if the processes are busy
 //!   with other keys and so never ask for the holder. The next holder is then chosen at random.
-//!   Processes that run a release before 0.3.9 rejoin too early, and can keep a deadlock alive.
+//!   Two kinds of waiter can keep a deadlock alive: callers that keep giving up before they have
+//!   noticed it, and processes that run a release before 0.3.9, which rejoin too early.
 //! * **T3 Nothing is left behind.** A contender that may be in a server's queue sends `leave`,
 //!   which removes it and passes on any lock that it was granted. A grant to a contender that has
 //!   already left is passed on too.
