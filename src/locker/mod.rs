@@ -258,7 +258,7 @@ impl Locker {
     /// renewals and queries about holders are still sent. A commit or a release may be held back
     /// for longer than [`command_timeout`](Builder::command_timeout), and if the lease expires
     /// while its release is held back, `unlock` reports the lock as lost. With
-    /// [slow DNS](crate::guide::failures#dns-is-slow-or-down), renewals are held back as well.
+    /// [slow DNS](crate::guide::failures#dns-is-slow-or-down), renewals may be held back too.
     ///
     /// This protection is best effort, because the locker can miss the sentinel's notification. You
     /// should still [pause writes](crate::guide::deployments#planned-maintenance) before a manual

@@ -39,7 +39,7 @@ fn p13_a_lease_with_the_default_ttl_survives_a_closed_connection() {
 }
 
 #[test]
-#[ignore = "extended: long real-time wait"]
+#[ignore = "extended: needs a prompt machine"]
 fn p1_a_locker_follows_a_sentinel_failover() {
     run_with_slow_dns("sentinel");
 }
@@ -198,6 +198,8 @@ async fn assert_exclusion(lockers: [Locker; 2], failover: impl Future<Output = L
             );
         }
     }
+    // A failover holds back a lease's first check, and its renewals would wait behind that.
+    until_renewed(&guards, LOOKUP).await;
     let rival = failover.await;
     let taken = new_lock(&rival).lock().await.unwrap();
     let refusals = lockers.iter().map(async |locker| {

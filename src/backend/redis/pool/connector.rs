@@ -200,10 +200,15 @@ impl Connector {
         self.endpoint.is_current(connection.server())
     }
 
+    /// Returns the timeout for connecting, not counting slow lookups.
+    pub(super) fn timeout(&self) -> Duration {
+        self.options.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT)
+    }
+
     /// Opens a connection that is driven by the current runtime.
     pub(super) async fn open(&self) -> Result<Connection, Fault> {
         let began = Instant::now();
-        let limit = self.options.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT);
+        let limit = self.timeout();
         let mut pause = self
             .hang_threshold
             .lock()

@@ -31,7 +31,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Lookups {
     resolver: Resolver,
     waiting_for: Mutex<WaitingFor>,
-    last_delay: Mutex<Duration>,
+    shortest_delay: Mutex<Option<Duration>>,
 }
 
 /// The answer to a lookup.
@@ -57,7 +57,7 @@ impl Lookups {
         Self {
             resolver: resolver.clone(),
             waiting_for: Mutex::new(WaitingFor::Nothing),
-            last_delay: Mutex::default(),
+            shortest_delay: Mutex::default(),
         }
     }
 
@@ -85,13 +85,14 @@ impl Lookups {
         } else {
             took
         };
-        *self.last_delay.lock() = delay;
+        let mut shortest = self.shortest_delay.lock();
+        *shortest = Some(delay.min(shortest.unwrap_or(delay)));
         Ok(Resolved { addresses, delay })
     }
 
-    /// Returns the [delay](Resolved::delay) of the most recent lookup that was answered or was slow.
-    pub(crate) fn last_delay(&self) -> Duration {
-        *self.last_delay.lock()
+    /// Returns the shortest [delay](Resolved::delay) so far, unless no lookup has been answered.
+    pub(crate) fn shortest_delay(&self) -> Option<Duration> {
+        *self.shortest_delay.lock()
     }
 
     /// Called when the server has replied, or has refused the connection.
@@ -144,7 +145,6 @@ impl Lookups {
         *self.waiting_for.lock() = if began.elapsed() < SLOW_LOOKUP {
             WaitingFor::Nothing
         } else {
-            *self.last_delay.lock() = began.elapsed();
             WaitingFor::Dns(late())
         };
         Err(fault)

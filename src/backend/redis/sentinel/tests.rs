@@ -130,29 +130,36 @@ async fn late_announcements_do_not_count_against_the_new_master() {
     );
 }
 
-/// Renewals are held back during a failover if this delay is long, which can cost a short lease.
-#[tokio::test(start_paused = true)]
-async fn the_expected_dns_delay_is_that_of_the_fastest_sentinel_and_the_master() {
-    const SLOW: Duration = Duration::from_secs(5);
-    let resolver = Resolver::new(|host, port| async move {
-        if host == "slow" {
-            tokio::time::sleep(SLOW).await;
-        }
+/// Returns whether DNS counts as slow after these lookups. Each row has the milliseconds that the
+/// names of the master and of two sentinels take.
+async fn has_slow_dns_after(rows: &[[u16; 3]]) -> bool {
+    let resolver = Resolver::new(|_, port| async move {
+        tokio::time::sleep(Duration::from_millis(port.into())).await;
         Ok(vec![([127, 0, 0, 1], port).into()])
     });
     let (_sentinels, connections, _) = sentinels_at(&["redis://a/", "redis://b/"], resolver);
-    // The master comes first.
-    for (hosts, expected) in [
-        (["fast", "slow", "fast"], Duration::ZERO),
-        (["fast", "slow", "slow"], SLOW),
-        (["slow", "slow", "slow"], 2 * SLOW),
-        (["slow", "fast", "slow"], SLOW),
-    ] {
-        for (lookups, host) in connections.lookups().zip(hosts) {
-            let (name, address) = (host.into(), ConnectionAddr::Tcp(host.to_owned(), 1));
+    for row in rows {
+        for (lookups, millis) in connections.lookups().zip(row) {
+            let (name, address) = ("name".into(), ConnectionAddr::Tcp("name".into(), *millis));
             let lookup = lookups.resolve(&name, &address, Instant::now());
             lookup.await.unwrap();
         }
-        assert_eq!(connections.expected_dns_delay(), expected, "{hosts:?}");
     }
+    connections.has_slow_dns()
+}
+
+#[tokio::test(start_paused = true)]
+async fn p1_dns_is_slow_if_the_lookups_take_as_long_as_the_timeout_for_connecting() {
+    for row in [[4999, 0, 0], [0, 5000, 5000], [3000, 3000, 3000]] {
+        assert!(has_slow_dns_after(&[row]).await, "{row:?}");
+    }
+}
+
+/// With slow DNS, renewals are held back during a failover, which can cost a lease.
+#[tokio::test(start_paused = true)]
+async fn p13_dns_is_not_slow_if_the_lookups_were_ever_faster() {
+    assert!(!has_slow_dns_after(&[[4900, 0, 0]]).await);
+    assert!(!has_slow_dns_after(&[[0, 5000, 0]]).await);
+    assert!(!has_slow_dns_after(&[[0; 3], [5000; 3]]).await);
+    assert!(!has_slow_dns_after(&[[5000; 3], [0; 3]]).await);
 }

@@ -10,10 +10,6 @@ use crate::backend::redis::router::Router;
 use crate::backend::redis::script::Script;
 use crate::backend::redis::server::Server;
 
-/// If lookups take longer than this, reaching a new master would delay a renewal more than
-/// waiting for the failover does.
-const MAX_DNS_DELAY: Duration = Duration::from_secs(2);
-
 impl Server {
     /// Returns `true` if the script has to wait for the new master.
     pub(super) fn is_held_back(&self, script: Script) -> bool {
@@ -35,10 +31,7 @@ impl Server {
     }
 
     fn has_slow_dns(&self) -> bool {
-        let Router::One(connections) = &self.router else {
-            return false;
-        };
-        connections.expected_dns_delay() > MAX_DNS_DELAY
+        matches!(&self.router, Router::One(connections) if connections.has_slow_dns())
     }
 
     /// Returns how much time to add to the timeout of a script that is held back.
