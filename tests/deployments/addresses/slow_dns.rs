@@ -198,7 +198,8 @@ async fn assert_exclusion(lockers: [Locker; 2], failover: impl Future<Output = L
             );
         }
     }
-    // A failover holds back a lease's first check, and its renewals would wait behind that.
+    // Get the short leases past their first check. A failover would hold it back, and their renewals
+    // would wait behind it.
     until_renewed(&guards, LOOKUP).await;
     let rival = failover.await;
     let taken = new_lock(&rival).lock().await.unwrap();
