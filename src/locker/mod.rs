@@ -154,8 +154,8 @@ impl Locker {
     /// the lock only exists to avoid duplicate work.
     ///
     /// **Follow the [rules in the guide](crate::guide::deployments#quorum-redlock)** when you
-    /// configure, restart, add or remove servers. Otherwise, two processes can end up holding the
-    /// same lock.
+    /// configure servers, and [its procedures](crate::guide::maintenance) when you restart, add or
+    /// remove them. Otherwise, two processes can end up holding the same lock.
     ///
     /// # Limits
     ///
@@ -238,7 +238,7 @@ impl Locker {
     /// * A lock whose key was replicated to the new master stays held, provided that the failover
     ///   is no longer than the [outage a holder can
     ///   survive](crate::guide::choosing#choosing-a-ttl). How long a failover takes depends on your
-    ///   [Sentinel settings](crate::guide::deployments#server-settings).
+    ///   [Sentinel settings](crate::guide::production#server-settings).
     /// * Redis replication is asynchronous, so a key that was set just before the old master failed
     ///   may be missing on the new master. The guard reports the loss, as
     ///   [`Removed`](crate::LostReason::Removed) or `Stolen`, as soon as the locker learns about
@@ -261,7 +261,7 @@ impl Locker {
     /// [slow DNS](crate::guide::failures#dns-is-slow-or-down), renewals may be held back too.
     ///
     /// This protection is best effort, because the locker can miss the sentinel's notification. You
-    /// should still [pause writes](crate::guide::deployments#planned-maintenance) before a manual
+    /// should still [pause writes](crate::guide::maintenance#planned-maintenance) before a manual
     /// failover. The failover can also undo a `renew` or `extend` call made between the promotion
     /// and its announcement, and only the watchdog's automatic renewals repair this.
     ///

@@ -1,4 +1,4 @@
-//! The setups from `docs/deployments.md`. A test checks that they match the table there.
+//! The setups from `docs/production.md`. A test checks that they match the table there.
 
 use std::time::Duration;
 
@@ -85,7 +85,7 @@ impl Setup {
 mod tests {
     use super::*;
 
-    const GUIDE: &str = include_str!("../../../../docs/deployments.md");
+    const GUIDE: &str = include_str!("../../../../docs/production.md");
 
     /// Returns the cells of each row in the guide's table of setups.
     fn rows() -> Vec<Vec<&'static str>> {
