@@ -56,7 +56,8 @@
 //!   abandoned if its server does not reply or other contenders are not using it. A waiter that
 //!   dies is skipped after its waiter TTL, or after the lock's TTL if it dies while nominated.
 //!   Deadlocked queues drain within seconds, or one nomination at a time if the processes are busy
-//!   with other keys and so never ask for the holder. The next holder is then chosen at random.
+//!   with other keys and so never ask for the holder. With dozens of such processes, that can take
+//!   more than 15 s. While there are several queues, the next holder is chosen at random.
 //!   Two kinds of waiter can keep a deadlock alive: callers that keep giving up before they have
 //!   noticed it, and processes that run a release before 0.3.9, which rejoin too early.
 //! * **T3 Nothing is left behind.** A contender that may be in a server's queue sends `leave`,

@@ -3,6 +3,22 @@
 //! Sentinel announces a promotion up to a second after it happens. Anything written to the old
 //! master in the meantime is lost, even if a remaining replica confirms it. A lost grant results in
 //! two holders, and a lost release leaves the lock taken until its TTL expires.
+//!
+//! # Slow DNS
+//!
+//! Renewals are normally not held back, because the holder repeats a lost one on the new master.
+//! With slow DNS, the key could expire there while the holder is still waiting for a lookup. We
+//! therefore hold back renewals too, if the fastest lookup of a sentinel and the fastest lookup of
+//! the master together took at least the timeout for connecting: 5 s, or `command_timeout` if that
+//! is longer.
+//!
+//! Operators still have to pause writes, because this does not help in these cases:
+//!
+//! * DNS is only slow some of the time. For example, it became slow after the locker connected, or
+//!   the resolver caches answers, merges queries or rotates its name servers.
+//! * The only sentinels that need no slow lookup, such as those listed by IP address, are down.
+//! * The sentinels take more than 2 s to announce the new master.
+//! * The locker has no subscription to the sentinels, and needs a lookup to hear of the failover.
 
 use std::time::Duration;
 
