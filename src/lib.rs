@@ -63,7 +63,8 @@
 //! **A lease does not prevent late writes.** A paused process can resume after its lease has
 //! expired, and Redis can lose a lock in a failover. If that could corrupt your data, have your
 //! database check the [fencing token](guide::fencing). If the data is in the same Redis as the
-//! lock, use [`commit`](LockGuard::commit), which only writes while the lock is held.
+//! lock, use [`commit`](LockGuard::commit), which only writes while the lock is held. The guide
+//! lists [what to configure, and when there can be two holders](guide::production).
 //!
 #![doc = include_str!("../docs/rustdoc/links.md")]
 #![doc = include_str!("../docs/README.md")]
