@@ -381,6 +381,9 @@ impl LockGuard {
     /// The lease is never renewed beyond [`max_hold`](crate::Lock::max_hold), so with that option
     /// you can get less than a full TTL. [`remaining`](Self::remaining) tells you how much.
     ///
+    /// A failover [can undo a renewal](crate::guide::promises#p3-conservative-deadline) after this
+    /// method has returned.
+    ///
     /// # Cancel safety
     ///
     /// If the call is cancelled, the key may or may not have been extended. To be safe, the guard
@@ -394,6 +397,10 @@ impl LockGuard {
     /// In that case, the lease remains valid until its current deadline. Before returning
     /// `Unavailable`, this method retries for [`outage_limit`](crate::Lock::outage_limit) or half
     /// of the [`remaining`](Self::remaining) time, whichever is shorter.
+    ///
+    /// Neither limit shortens the first attempt, which waits for up to
+    /// [`command_timeout`](crate::Builder::command_timeout). If the lease has less time left than
+    /// that and Redis stalls, the call returns `Lost` at the lease's deadline.
     ///
     /// # Panics
     ///
@@ -425,6 +432,9 @@ impl LockGuard {
     /// to calling [`renew`](Self::renew), and later renewals preserve the extension.
     /// [`max_hold`](crate::Lock::max_hold) still applies, releasing the lock still frees it, and the
     /// next holder uses its own TTL.
+    ///
+    /// A failover [can undo an extension](crate::guide::promises#p3-conservative-deadline) after
+    /// this method has returned.
     ///
     /// If the lock covers [several keys](crate::Locker::all) and one of them is gone, this method
     /// returns [`Error::Lost`] but still extends the other keys. They stay taken until the guard is

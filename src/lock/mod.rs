@@ -643,8 +643,8 @@ impl Lock {
     /// [`owner`](Self::owner). Each holder still gets its own fencing token, `lost` token and
     /// `max_hold` limit.
     ///
-    /// The default is 10 milliseconds. Setting this to zero disables handovers, as does
-    /// [`auto_renew(false)`](Self::auto_renew).
+    /// The default is 10 milliseconds. Setting this to zero disables handovers, as do
+    /// [`auto_renew(false)`](Self::auto_renew) and [`hold_at_least`](Self::hold_at_least).
     ///
     /// # Examples
     ///

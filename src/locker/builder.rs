@@ -320,8 +320,9 @@ impl Builder {
     ///
     /// # When replicas do not confirm
     ///
-    /// Replicas must confirm within a quarter of [`command_timeout`](Self::command_timeout), capped
-    /// at 1 s. As long as too few of them do, the master is treated as unavailable:
+    /// Replicas must confirm within a quarter of [`command_timeout`](Self::command_timeout), which
+    /// gives them 250 ms by default, and at most 1 s. As long as too few of them do, the master is
+    /// treated as unavailable:
     ///
     /// * An acquire is retried for up to [`outage_limit`](crate::Lock::outage_limit). It then fails
     ///   with [`Error::Unavailable`], with a source such as "only 1 of 2 replicas confirmed". Other

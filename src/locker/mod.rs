@@ -104,8 +104,9 @@ impl Locker {
     ///
     /// While connecting, the locker checks whether the address belongs to a [proxy in front of
     /// several servers](crate::guide::deployments#proxies). It also logs a warning if the server
-    /// may evict locks, or if it is a replica that accepts writes. These warnings require RESP3 and
-    /// permission to run `INFO`.
+    /// may evict locks, is a replica that accepts writes, or has a clock that differs from this
+    /// machine's by more than a minute. These warnings require RESP3, and the first two also
+    /// require permission to run `INFO`.
     ///
     /// The guide describes [other URL formats and options](crate::guide::deployments#urls), and how
     /// the locker follows a [DNS-based failover](crate::guide::deployments#one-server).
