@@ -26,7 +26,8 @@
 //! An attempt can hang, for example because its first packet was lost or the credentials provider
 //! is blocking. If an attempt takes much longer than the last successful one, we start another
 //! concurrently and use the result of whichever finishes first. These [`extra_attempts`] are
-//! rate-limited.
+//! rate-limited. The comparison allows for the fastest DNS lookups so far rather than the last ones,
+//! which may have been made during an outage.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -95,8 +96,8 @@ pub(crate) struct Connector {
     pub(crate) listener: Arc<dyn PushListener>,
     pub(super) options: ConnectOptions,
     pub(super) lookups: Lookups,
-    /// An attempt that takes longer than this is probably hanging. This is `None` until the first
-    /// successful connection.
+    /// An attempt that takes longer than this, not counting slow lookups, is probably hanging. This
+    /// is `None` until the first successful connection.
     hang_threshold: Mutex<Option<Duration>>,
     /// Until this time, the server is assumed not to support RESP3.
     resp2_until: Mutex<Option<Instant>>,
@@ -205,6 +206,14 @@ impl Connector {
         self.options.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT)
     }
 
+    /// Returns how long DNS delays a connection if each lookup is as fast as it has ever been.
+    pub(super) fn shortest_dns_delay(&self) -> Duration {
+        // One sentinel is enough to find the master.
+        let sentinels = self.endpoint.lookups().into_iter();
+        let finding = sentinels.filter_map(Lookups::shortest_delay).min();
+        finding.unwrap_or_default() + self.lookups.shortest_delay().unwrap_or_default()
+    }
+
     /// Opens a connection that is driven by the current runtime.
     pub(super) async fn open(&self) -> Result<Connection, Fault> {
         let began = Instant::now();
@@ -220,7 +229,10 @@ impl Connector {
             if let Ok(Some(opened)) = timeout(wait, attempts.next()).await {
                 return opened;
             }
-            if !extra_attempts::may_begin(self.current_server()) {
+            // Read the delay again each time, because this attempt may show that DNS has recovered.
+            let is_on_time =
+                self.was_reached() && began.elapsed() < pause + self.shortest_dns_delay();
+            if is_on_time || !extra_attempts::may_begin(self.current_server()) {
                 wait = extra_attempts::INTERVAL;
                 continue;
             }
@@ -252,7 +264,8 @@ impl Connector {
         }
         let mut fault = match opened {
             Ok(connection) => {
-                *self.hang_threshold.lock() = Some(MIN_HANG_TIME.max(3 * began.elapsed()));
+                let took = began.elapsed().saturating_sub(target.dns_delay);
+                *self.hang_threshold.lock() = Some(MIN_HANG_TIME.max(3 * took));
                 return Ok(connection);
             }
             Err(fault) => self.on_failure(fault, &target.server, target.info.addr()),
