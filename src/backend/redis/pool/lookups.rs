@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::{ConnectionAddr, RedisError};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::redis::connection::error_class::{fault_of, is_permanent_connect_error};
@@ -24,12 +25,17 @@ use crate::util::dns::Resolver;
 const SLOW_LOOKUP: Duration = Duration::from_millis(250);
 /// When to start a second lookup, in case a packet of the first one was lost.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
+/// How many lookups of one server can be repeated at a time. Connecting needs up to three, for two
+/// runtimes and a subscription. Any others belong to retries, and while DNS is down, repeating those
+/// too would double the threads and sockets that wait for it.
+const MAX_REPEATS: usize = 3;
 /// The timeout for a lookup, unless the deadline for connecting is later.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The lookups for the connections to one server.
 pub(crate) struct Lookups {
     resolver: Resolver,
+    repeats: Semaphore,
     waiting_for: Mutex<WaitingFor>,
     shortest_delay: Mutex<Option<Duration>>,
 }
@@ -56,6 +62,7 @@ impl Lookups {
     pub(crate) fn new(resolver: &Resolver) -> Self {
         Self {
             resolver: resolver.clone(),
+            repeats: Semaphore::new(MAX_REPEATS),
             waiting_for: Mutex::new(WaitingFor::Nothing),
             shortest_delay: Mutex::default(),
         }
@@ -128,13 +135,14 @@ impl Lookups {
             self.resolver.count_slow_lookup();
             self.on_slow_lookup(late());
             sleep(REPEAT_AFTER - SLOW_LOOKUP).await;
-            self.resolver.addresses_of(host, port).await
+            let _permit = self.repeats.try_acquire().ok()?;
+            self.resolver.addresses_of(host, port).await.ok()
         };
         let answer = async {
             tokio::select! {
                 biased;
                 answer = self.resolver.addresses_of(host, port) => answer,
-                Ok(addresses) = repeated => Ok(addresses),
+                Some(addresses) = repeated => Ok(addresses),
             }
         };
         let fault = match pause_aware_timeout(deadline.max(began + LOOKUP_TIMEOUT), answer).await {
@@ -161,4 +169,28 @@ impl Lookups {
 fn failed_lookup(server: &Arc<str>, error: io::Error) -> Fault {
     let error = RedisError::from(error);
     fault_of(is_permanent_connect_error(&error), server, error)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_few_lookups_are_repeated_while_dns_is_down() {
+        static COUNT: AtomicUsize = AtomicUsize::new(0);
+        let lookups = Lookups::new(&Resolver::new(|_, _| {
+            COUNT.fetch_add(1, Ordering::Relaxed);
+            pending()
+        }));
+        let server = "a.test".into();
+        for _ in 0..2 {
+            join_all((0..20).map(|_| lookups.look_up(&server, &server, 1, Instant::now()))).await;
+            assert_eq!(COUNT.swap(0, Ordering::Relaxed), 20 + MAX_REPEATS);
+        }
+    }
 }
