@@ -12,6 +12,7 @@ use redis::{
     AsyncConnectionConfig, ConnectionAddr, ConnectionInfo, Pipeline, RedisConnectionInfo,
     RedisError, RedisResult, Value,
 };
+use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use crate::backend::fan_out::FanOut;
@@ -54,6 +55,8 @@ pub(super) struct Sentinel {
     pub(super) health: ServerHealth,
     /// Whether subscribing has failed since the last query.
     has_failed_subscription: AtomicBool,
+    /// Set once a reply suggests that this is not the master's only sentinel.
+    pub(super) has_peers: SetOnce<()>,
 }
 
 /// The address of the master, as reported by one sentinel.
@@ -111,6 +114,7 @@ impl Sentinel {
             is_unresponsive: AtomicBool::new(false),
             was_reached: AtomicBool::new(false),
             has_failed_subscription: AtomicBool::new(false),
+            has_peers: SetOnce::new(),
         }
     }
 
@@ -274,9 +278,13 @@ impl Sentinel {
         // This is empty if the user is not allowed to run `SENTINEL MASTER`.
         let state: HashMap<String, String> =
             redis::from_redis_value(next_reply()).unwrap_or_default();
-        let epoch = state
-            .get("config-epoch")
-            .and_then(|epoch| epoch.parse().ok());
+        let number = |field| state.get(field)?.parse::<u64>().ok();
+        let epoch = number("config-epoch");
+        // A sentinel that has just started has not met the others yet, but its quorum implies them.
+        let is_alone = number("num-other-sentinels") == Some(0) && number("quorum") == Some(1);
+        if !is_alone {
+            let _ = self.has_peers.set(());
+        }
         let step = state.get("failover-state").map(String::as_str);
         Ok(ReportedMaster {
             address: MasterAddress { host, port, epoch },

@@ -20,17 +20,22 @@
 //! 6. Between `+try-failover` and the switch, requests and the replies to patient renewals are held
 //!    back for at most [`MAX_FAILOVER`] (see `server/failover.rs`). A locker that connects during
 //!    this time learns about the failover from its first round.
+//! 7. If only one address is listed, it may be *shared* by several sentinels, so that each round
+//!    reaches a different one. After an announcement, we then repeat the rounds for a while before
+//!    we trust the old master again. After the switch, we ignore sentinels that are still catching
+//!    up (see [`known`]).
 //!
 //! # Limitations
 //!
 //! Replication is asynchronous, so the new master may be missing a key that was set on the old one.
 //! In that case, the guard is lost. A client that is partitioned together with the old master and
-//! its sentinels keeps using that master until the partition heals. Only `min-replicas-to-write`
-//! can limit this.
+//! its sentinels keeps using that master until the partition heals. `wait_for_replicas` makes its
+//! requests fail instead (P14), and `min-replicas-to-write` does so after a delay.
 //!
 //! [C5]: crate::backend::redis::pool
 
 mod client;
+mod known;
 mod listen;
 #[cfg(test)]
 mod tests;
@@ -43,7 +48,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use redis::ConnectionAddr;
 use tokio::sync::{Notify, SetOnce};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::backend::fan_out::FanOut;
 use crate::backend::redis::pool::Connections;
@@ -53,11 +58,11 @@ use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::sentinel::client::{
     MasterAddress, OutstandingReplies, QueryError, ReportedMaster, Sentinel, best,
 };
+use crate::backend::redis::sentinel::known::{KnownMaster, Master};
 use crate::backend::server_health::{Report, ServerHealth};
 use crate::backend::{BackendFuture, PushListener};
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
-use crate::telemetry::throttle::Throttle;
 
 pub(crate) use crate::backend::redis::sentinel::urls::Deployment;
 
@@ -72,6 +77,9 @@ const WAIT_FOR_OTHER_SENTINELS: Duration = Duration::from_millis(50);
 /// which is within a second, so a failover that has not announced a new master by this time has
 /// probably failed.
 const MAX_FAILOVER: Duration = Duration::from_secs(2);
+/// The limits for the pause after a round that has not found an announced master.
+const MIN_ROUND_PAUSE: Duration = Duration::from_millis(10);
+const MAX_ROUND_PAUSE: Duration = Duration::from_millis(250);
 
 /// The sentinels and the master they most recently reported.
 pub(crate) struct Sentinels {
@@ -91,72 +99,6 @@ pub(crate) struct Sentinels {
     first_round_started: SetOnce<()>,
     /// Notified when the master may have changed.
     hint: Notify,
-}
-
-/// A master and the configuration epoch in which it was reported.
-struct Master {
-    server: FoundServer,
-    epoch: Option<u64>,
-}
-
-/// The master we are currently using.
-struct KnownMaster {
-    master: Master,
-    /// The start of the round that reported this master.
-    round_began: Instant,
-    /// When the last round ended.
-    round_ended: Instant,
-    /// A master with a lower epoch that a majority of the sentinels reported in the last round.
-    fallback: Option<Master>,
-    /// Throttles the warning that sentinels report a different master with a lower epoch.
-    stale_warning: Throttle,
-    /// When a sentinel last started a failover of this master.
-    failover_began: Option<Instant>,
-    /// When a sentinel last announced that this master has been replaced, unless a round that began
-    /// later has ended.
-    promotion_heard: Option<Instant>,
-    /// The name of the master that this one replaced.
-    predecessor: Option<Arc<str>>,
-}
-
-impl KnownMaster {
-    fn new(master: Master, round_began: Instant) -> Self {
-        Self {
-            master,
-            round_began,
-            round_ended: Instant::now(),
-            fallback: None,
-            stale_warning: Throttle::once(),
-            failover_began: None,
-            promotion_heard: None,
-            predecessor: None,
-        }
-    }
-
-    /// Returns the state after a round has named `master`. What we have heard about a failover only
-    /// carries over if that is the same server.
-    fn followed_by(&self, master: Master, round_began: Instant) -> Self {
-        let mut next = Self::new(master, round_began);
-        if next.master.server.name == self.master.server.name {
-            next.failover_began = self.failover_began;
-            next.promotion_heard = self.promotion_heard;
-            next.predecessor = self.predecessor.clone();
-        } else {
-            next.predecessor = Some(Arc::clone(&self.master.server.name));
-        }
-        next
-    }
-
-    /// Keeps the current master even though a round reported one with a lower epoch.
-    ///
-    /// A demoted master may still grant locks, so a lower epoch never replaces a working master. We
-    /// only switch to `fallback` if a later connection attempt fails. Earlier failures do not
-    /// count, because that outage may already be over.
-    fn keep(&mut self, fallback: Option<Master>) -> FoundServer {
-        self.round_ended = Instant::now();
-        self.fallback = fallback;
-        self.master.server.clone()
-    }
 }
 
 impl Sentinels {
@@ -201,6 +143,11 @@ impl Sentinels {
         fresh.map(|known| known.master.server.clone())
     }
 
+    /// Returns whether each round may reach just one of several sentinels.
+    fn may_share_address(&self) -> bool {
+        matches!(&self.all[..], [only] if only.has_peers.initialized())
+    }
+
     fn known_epoch(&self) -> Option<u64> {
         self.known.lock().as_ref()?.master.epoch
     }
@@ -214,10 +161,22 @@ impl Sentinels {
         if late.outstanding() > 0 {
             tokio::spawn(Arc::clone(self).read_late_replies(began, reply.address.epoch, late));
         }
+        if let Some(pause) = self.pause_before_next_round() {
+            // Also delay the caller, which would discard its connection and immediately ask again.
+            sleep(pause).await;
+            self.hint.notify_one();
+        }
         Ok(FoundServer {
             dns_delay: reply.dns_delay,
             ..server
         })
+    }
+
+    /// Returns `None` unless another round could reach a sentinel that knows an announced master.
+    fn pause_before_next_round(&self) -> Option<Duration> {
+        let heard = self.known.lock().as_ref()?.promotion_heard?;
+        let pause = (heard.elapsed() / 8).clamp(MIN_ROUND_PAUSE, MAX_ROUND_PAUSE);
+        self.may_share_address().then_some(pause)
     }
 
     /// Waits for the sentinels that had not replied when the round ended. One of them may be the
@@ -246,20 +205,20 @@ impl Sentinels {
         let server = master.server.clone();
         let mut known = self.known.lock();
         let Some(current) = known.as_mut() else {
-            *known = Some(KnownMaster {
-                // Only trust the first round to report a failover in progress. A stuck sentinel
-                // would report one in every round, which would hold back requests forever.
-                failover_began: named.is_failing_over.then(Instant::now),
-                ..KnownMaster::new(master, round_began)
-            });
+            let first = known.insert(KnownMaster::new(master, round_began));
+            // Only trust the first round to report a failover in progress. A stuck sentinel would
+            // report one in every round, which would hold back requests forever.
+            first.failover_began = named.is_failing_over.then(Instant::now);
             return server;
         };
         if current.round_began > round_began {
             return current.master.server.clone();
         }
-        current
-            .promotion_heard
-            .take_if(|heard| *heard <= round_began);
+        let is_shared = self.may_share_address();
+        if is_shared && current.is_lagging(&master, round_began) {
+            return current.keep(None);
+        }
+        current.settle_promotion(round_began, is_shared);
         let is_majority = named.votes > self.all.len() / 2;
         let is_same_server = server.name == current.master.server.name;
         // Reinstalled sentinels report the same master with a lower epoch.
@@ -281,7 +240,7 @@ impl Sentinels {
         // Only that sentinel announces it, and it may know our master under another host name. We
         // therefore only ignore an announcement that is known to be late.
         if let Some(known) = self.known.lock().as_mut()
-            && known.predecessor.as_deref() != Some(old)
+            && !known.is_predecessor(old)
         {
             known.failover_began = Some(Instant::now());
         }

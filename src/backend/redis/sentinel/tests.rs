@@ -6,6 +6,7 @@ use redis::{ConnectionAddr, IntoConnectionInfo};
 
 use super::*;
 use crate::backend::Grant;
+use crate::backend::redis::sentinel::known::{TIME_TO_CATCH_UP, TIME_TO_CONFIRM};
 use crate::config::tls::{Certificates, Tls};
 use crate::util::dns::Resolver;
 
@@ -128,6 +129,62 @@ async fn late_announcements_do_not_count_against_the_new_master() {
         sentinels.failover_ends_by(),
         Some(Instant::now() + MAX_FAILOVER)
     );
+}
+
+/// Returns sentinels that share an address, and have named the master on port 1.
+fn behind_one_address(epoch: Option<u64>) -> Arc<Sentinels> {
+    let (sentinels, ..) = sentinels();
+    sentinels.all[0].has_peers.set(()).unwrap();
+    round(&sentinels, 1, epoch);
+    sentinels
+}
+
+fn round(sentinels: &Sentinels, port: u16, epoch: Option<u64>) {
+    let mut reply = reported(port);
+    reply.address.epoch = epoch;
+    sentinels.update(Instant::now(), &reply);
+}
+
+#[tokio::test(start_paused = true)]
+async fn p1_behind_one_address_rounds_are_repeated_before_an_announcement_counts_as_late() {
+    let sentinels = behind_one_address(Some(0));
+    sentinels.on_promotion(&server(1));
+    sleep(TIME_TO_CONFIRM / 2).await;
+    round(&sentinels, 1, Some(0));
+    assert!(!sentinels.is_current(&server(1)));
+    assert!(sentinels.pause_before_next_round().is_some());
+
+    sleep(TIME_TO_CONFIRM / 2).await;
+    round(&sentinels, 1, Some(0));
+    assert!(sentinels.is_current(&server(1)));
+    assert_eq!(sentinels.pause_before_next_round(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn p1_a_lagging_sentinel_does_not_undo_a_failover_but_reinstalled_ones_do() {
+    for (old, new) in [(Some(0), Some(1)), (None, None)] {
+        let sentinels = behind_one_address(old);
+        sentinels.on_promotion(&server(1));
+        round(&sentinels, 2, new);
+        for expected in [2, 1] {
+            sleep(TIME_TO_CATCH_UP / 2).await;
+            round(&sentinels, 1, old);
+            sentinels.on_unavailable(&server(2));
+            assert!(sentinels.is_current(&server(expected)), "{old:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_announced_failback_is_followed_immediately() {
+    for epochs in [[Some(0), Some(1), Some(2)], [None; 3]] {
+        let sentinels = behind_one_address(epochs[0]);
+        for (from, to, epoch) in [(1, 2, epochs[1]), (2, 1, epochs[2])] {
+            sentinels.on_promotion(&server(from));
+            round(&sentinels, to, epoch);
+            assert!(sentinels.is_current(&server(to)), "{epochs:?}");
+        }
+    }
 }
 
 /// Returns whether DNS counts as slow after these lookups. Each row has the milliseconds that the

@@ -1,0 +1,117 @@
+//! The master that a locker uses, and what it has heard about that master's replacement.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::backend::redis::pool::endpoint::FoundServer;
+use crate::telemetry::throttle::Throttle;
+
+/// After an announcement, rounds through a shared address look for a sentinel that knows the new
+/// master for this long. A late announcement blocks renewals in the meantime, so this must stay well
+/// below a short TTL.
+pub(super) const TIME_TO_CONFIRM: Duration = Duration::from_millis(500);
+/// After a failover, it is normal for a sentinel to report the old master for this long. Sentinels
+/// tell each other about their master every 2 s.
+pub(super) const TIME_TO_CATCH_UP: Duration = Duration::from_secs(5);
+
+/// A master and the configuration epoch in which it was reported.
+pub(super) struct Master {
+    pub(super) server: FoundServer,
+    pub(super) epoch: Option<u64>,
+}
+
+/// The master we are currently using.
+pub(super) struct KnownMaster {
+    pub(super) master: Master,
+    /// The start of the round that reported this master.
+    pub(super) round_began: Instant,
+    /// When the last round ended.
+    pub(super) round_ended: Instant,
+    /// A master with a lower epoch that a majority of the sentinels reported in the last round.
+    pub(super) fallback: Option<Master>,
+    /// Throttles the warning that sentinels report a different master with a lower epoch.
+    pub(super) stale_warning: Throttle,
+    /// When a sentinel last started a failover of this master.
+    pub(super) failover_began: Option<Instant>,
+    /// When a sentinel last announced that this master has been replaced, unless a round has
+    /// [settled](Self::settle_promotion) that.
+    pub(super) promotion_heard: Option<Instant>,
+    /// The name of the master that this one replaced.
+    predecessor: Option<Arc<str>>,
+    /// When we switched to this master, if that was because of a failover.
+    failed_over_at: Option<Instant>,
+}
+
+impl KnownMaster {
+    pub(super) fn new(master: Master, round_began: Instant) -> Self {
+        Self {
+            master,
+            round_began,
+            round_ended: Instant::now(),
+            fallback: None,
+            stale_warning: Throttle::once(),
+            failover_began: None,
+            promotion_heard: None,
+            predecessor: None,
+            failed_over_at: None,
+        }
+    }
+
+    /// Returns the state after a round has named `master`. What we have heard about a failover only
+    /// carries over if that is the same server.
+    pub(super) fn followed_by(&self, master: Master, round_began: Instant) -> Self {
+        let mut next = Self::new(master, round_began);
+        if next.master.server.name == self.master.server.name {
+            next.failover_began = self.failover_began;
+            next.promotion_heard = self.promotion_heard;
+            next.predecessor = self.predecessor.clone();
+            next.failed_over_at = self.failed_over_at;
+        } else {
+            next.predecessor = Some(Arc::clone(&self.master.server.name));
+            let is_failover =
+                self.promotion_heard.is_some() || next.master.epoch > self.master.epoch;
+            next.failed_over_at = is_failover.then(Instant::now);
+        }
+        next
+    }
+
+    /// Forgets an announced promotion if this round would have found the new master. A round through
+    /// a shared address may have reached a sentinel that has not heard the news.
+    pub(super) fn settle_promotion(&mut self, round_began: Instant, is_shared: bool) {
+        let wait = if is_shared {
+            TIME_TO_CONFIRM
+        } else {
+            Duration::ZERO
+        };
+        self.promotion_heard
+            .take_if(|heard| *heard + wait <= round_began);
+    }
+
+    /// Returns whether a single sentinel that names `master` is merely slow to learn of the failover
+    /// that we have just followed.
+    pub(super) fn is_lagging(&self, master: &Master, round_began: Instant) -> bool {
+        let is_older = match master.epoch {
+            Some(_) => master.epoch < self.master.epoch,
+            None => self.is_predecessor(&master.server.name) && self.promotion_heard.is_none(),
+        };
+        let is_recent = |at| round_began < at + TIME_TO_CATCH_UP;
+        is_older && self.failed_over_at.is_some_and(is_recent)
+    }
+
+    pub(super) fn is_predecessor(&self, server: &str) -> bool {
+        self.predecessor.as_deref() == Some(server)
+    }
+
+    /// Keeps the current master even though a round reported one with a lower epoch.
+    ///
+    /// A demoted master may still grant locks, so a lower epoch never replaces a working master. We
+    /// only switch to `fallback` if a later connection attempt fails. Earlier failures do not
+    /// count, because that outage may already be over.
+    pub(super) fn keep(&mut self, fallback: Option<Master>) -> FoundServer {
+        self.round_ended = Instant::now();
+        self.fallback = fallback;
+        self.master.server.clone()
+    }
+}
