@@ -297,6 +297,8 @@ impl Deployment for Watched {
             return vec![
                 ("+sentinel|get-master-addr-by-name", NoLocker),
                 ("+sentinel|master", Fallback),
+                ("+sentinel|ckquorum", Fallback),
+                ("+info", Fallback),
                 ("+subscribe", Fallback),
                 ("+ping", Fallback),
                 ("&+switch-master", Fallback),
@@ -325,7 +327,9 @@ impl Deployment for Watched {
             true => url_of_ann(sentinel),
             false => sentinel.url(),
         };
-        let sentinels = self.set.sentinels.iter().map(url);
+        // A locker only uses the whole rule for the sentinels if it has a single address.
+        let listed = if self.is_about_sentinels { 1 } else { 3 };
+        let sentinels = self.set.sentinels[..listed].iter().map(url);
         lenient_builder()
             .sentinel(sentinels, format!("redis://ann:pw@{MASTER}/"))
             .await

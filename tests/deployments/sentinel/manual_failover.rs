@@ -12,7 +12,7 @@ use crate::common::waiters::{each_kind, poll_pending, within};
 use crate::common::watching::DAY;
 
 /// The longest time for which requests are held back.
-const MAX_FAILOVER: Duration = Duration::from_secs(2);
+pub(super) const MAX_FAILOVER: Duration = Duration::from_secs(2);
 
 /// Returns a builder that tolerates a busy machine. With this TTL, the watchdog repairs nothing
 /// during a test.
@@ -106,7 +106,7 @@ async fn assert_nothing_is_lost() -> bool {
 }
 
 /// Starts sentinels that try to promote a replica even if it is frozen.
-fn sentinels_without_timeouts() -> Sentinels {
+pub(super) fn sentinels_without_timeouts() -> Sentinels {
     Sentinels::with(&SentinelOptions {
         down_after: DAY,
         failover_timeout: DAY,

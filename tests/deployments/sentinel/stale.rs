@@ -24,7 +24,7 @@ async fn reconnect(master: &Server) {
     }
 }
 
-async fn locks_on(locker: &Locker, server: &Server) -> bool {
+pub(super) async fn locks_on(locker: &Locker, server: &Server) -> bool {
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
     server.exists(guard.key())
 }

@@ -6,6 +6,7 @@ use tokio::time::{Instant, sleep};
 use super::*;
 use crate::common::waiters::within;
 use crate::sentinel::manual_failover::{begin_failover, until_listening};
+use crate::sentinel::shared_address::until_found;
 
 /// Returns the number of connections that lockers have to a server.
 fn locker_connections(server: &Server) -> usize {
@@ -88,28 +89,38 @@ async fn a_late_subscription_is_closed_once_a_new_one_works() {
 struct SlowHolders {
     guards: Vec<LockGuard>,
     _links: [Links; 2],
+    _address: Proxy,
 }
 
 impl SlowHolders {
     const COUNT: u32 = 12;
 
-    /// Returns once every lease has been renewed over the slow link.
+    /// Returns once every lease has been renewed over the slow link. If there are several sentinels,
+    /// they share one address.
     async fn start(set: &Sentinels, ttl: Duration, round_trip: Duration) -> Self {
         let links = [Links::to(&set.servers), Links::to(&set.sentinels)];
         let builder = Locker::builder().ttl(ttl).flush_timeout(Duration::ZERO);
-        let locker = links[0].route(builder).sentinel(links[1].urls(), MASTER);
+        // The first sentinel leads the failover, so give the ordinary subscription to the last.
+        let last = set.sentinels.len() - 1;
+        let address = Proxy::in_front_of(links[1].proxies[last].port());
+        let locker = links[0].route(builder).sentinel([address.url()], MASTER);
         let locker = locker.await.unwrap();
+        until_listening(&set.sentinels[last], 1).await;
+        if last > 0 {
+            address.balance(links[1].proxies.iter().map(Proxy::port));
+            until_found(&set.sentinels, 1).await;
+        }
         let guards = join_all((0..Self::COUNT).map(async |number| {
             sleep(ttl / 3 * number / Self::COUNT).await;
             hold(locker.mutex(number.to_string())).await
         }))
         .await;
-        until_listening(&set.sentinels[0], 1).await;
         links.iter().for_each(|links| links.slow_down(round_trip));
         until_renewed(&guards, ttl).await;
         Self {
             guards,
             _links: links,
+            _address: address,
         }
     }
 
@@ -138,6 +149,22 @@ impl SlowHolders {
 #[tokio::test]
 #[ignore = "extended: long real-time wait"]
 async fn p1_a_failover_behind_a_slow_link_gives_no_second_holder() {
+    assert_no_overlaps(sentinels).await;
+}
+
+#[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn p1_a_failover_behind_a_slow_link_and_one_address_gives_no_second_holder() {
+    assert_no_overlaps(|| {
+        Sentinels::with(&SentinelOptions {
+            replicas: 1,
+            ..without_failovers()
+        })
+    })
+    .await;
+}
+
+async fn assert_no_overlaps(sentinels: fn() -> Sentinels) {
     let ms = Duration::from_millis;
     let cases = [
         (1200, 10_000, false),

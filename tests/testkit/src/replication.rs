@@ -30,7 +30,7 @@ impl Server {
     }
 
     /// Returns whether the server reports that it is a master.
-    pub(crate) fn is_master(&self) -> bool {
+    pub fn is_master(&self) -> bool {
         self.role().first().is_some_and(|role| role == "master")
     }
 

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use redis::aio::PubSub;
 use redis::{
-    AsyncConnectionConfig, ConnectionAddr, ConnectionInfo, Pipeline, RedisConnectionInfo,
-    RedisError, RedisResult, Value,
+    AsyncConnectionConfig, ConnectionAddr, ConnectionInfo, Pipeline, ProtocolVersion,
+    RedisConnectionInfo, RedisError, RedisResult, Value,
 };
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use crate::backend::fan_out::FanOut;
-use crate::backend::redis::connection::dial;
+use crate::backend::redis::connection::dial::{self, Dialled};
 use crate::backend::redis::connection::error_class::{
     fault_of, is_permanent_connect_error, reason_of,
 };
@@ -163,6 +163,26 @@ impl Sentinel {
         dial::connect_pubsub(info, &host.addresses, &handshake).await
     }
 
+    /// Opens a RESP3 connection to a random one of the host's addresses. Racing them as usual would
+    /// always reach the nearest.
+    pub(super) async fn connect_to_any(
+        &self,
+        host: &Resolved,
+        config: AsyncConnectionConfig,
+    ) -> RedisResult<Dialled> {
+        let settings = self.info.redis_settings().clone();
+        let settings = settings
+            .set_protocol(ProtocolVersion::RESP3)
+            .set_skip_set_lib_name();
+        let info = self.info.clone().set_redis_settings(settings);
+        let (info, handshake) = self.prepare(info).await?;
+        let config = config
+            .set_connection_timeout(None)
+            .set_response_timeout(None);
+        let address = fastrand::choice(&host.addresses).copied();
+        dial::connect(info, address.as_slice(), &handshake, config).await
+    }
+
     async fn prepare(&self, info: ConnectionInfo) -> RedisResult<(ConnectionInfo, Handshake)> {
         let prepared = self.tls.prepare(info).await;
         prepared.map_err(|cause| io::Error::other(cause.to_string()).into())
@@ -245,11 +265,7 @@ impl Sentinel {
         if let Some(password) = settings.password() {
             pipeline.cmd("AUTH").arg(settings.username()).arg(password);
         }
-        pipeline
-            .cmd("SENTINEL")
-            .arg("get-master-addr-by-name")
-            .arg(master);
-        pipeline.cmd("SENTINEL").arg("MASTER").arg(master);
+        add_master_query(&mut pipeline, master);
         dialled
             .stream
             .send_packed_commands(&pipeline, 0, pipeline.len())
@@ -263,10 +279,20 @@ impl Sentinel {
         dns_delay: Duration,
     ) -> Result<ReportedMaster, QueryError> {
         let mut replies = replies.into_iter();
-        let mut next_reply = || replies.next().unwrap_or(Value::Nil);
         if self.info.redis_settings().password().is_some() {
-            next_reply().extract_error().map_err(without_arguments)?;
+            let login = replies.next().unwrap_or(Value::Nil);
+            login.extract_error().map_err(without_arguments)?;
         }
+        self.parse_master(replies, dns_delay)
+    }
+
+    /// Parses the replies to the commands from [`add_master_query`].
+    pub(super) fn parse_master(
+        &self,
+        mut replies: impl Iterator<Item = Value>,
+        dns_delay: Duration,
+    ) -> Result<ReportedMaster, QueryError> {
+        let mut next_reply = || replies.next().unwrap_or(Value::Nil);
         let address = match next_reply().extract_error() {
             Err(error) if ServerError::parse(&error) == ServerError::NotLoggedIn => {
                 return Err(QueryError::NotLoggedIn);
@@ -292,6 +318,13 @@ impl Sentinel {
             is_failing_over: step.is_some_and(|step| STEPS_BEFORE_SWITCH.contains(&step)),
             dns_delay,
         })
+    }
+}
+
+/// Adds the commands that ask for the address and the state of the master named `master`.
+pub(super) fn add_master_query(pipeline: &mut Pipeline, master: &str) {
+    for subcommand in ["get-master-addr-by-name", "MASTER"] {
+        pipeline.cmd("SENTINEL").arg(subcommand).arg(master);
     }
 }
 

@@ -15,6 +15,9 @@ pub(super) const TIME_TO_CONFIRM: Duration = Duration::from_millis(500);
 /// After a failover, it is normal for a sentinel to report the old master for this long. Sentinels
 /// tell each other about their master every 2 s.
 pub(super) const TIME_TO_CATCH_UP: Duration = Duration::from_secs(5);
+/// How long a peer's report of a later epoch counts. It repeats that report every second, but it may
+/// die before it has told the other sentinels.
+const REPORT_LIFETIME: Duration = Duration::from_secs(3);
 
 /// A master and the configuration epoch in which it was reported.
 pub(super) struct Master {
@@ -38,6 +41,9 @@ pub(super) struct KnownMaster {
     /// When a sentinel last announced that this master has been replaced, unless a round has
     /// [settled](Self::settle_promotion) that.
     pub(super) promotion_heard: Option<Instant>,
+    /// The epoch in which a [peer](super::peer) says that this master was replaced, and when it last
+    /// said so.
+    expected_epoch: Option<(u64, Instant)>,
     /// The name of the master that this one replaced.
     predecessor: Option<Arc<str>>,
     /// When we switched to this master, if that was because of a failover.
@@ -54,6 +60,7 @@ impl KnownMaster {
             stale_warning: Throttle::once(),
             failover_began: None,
             promotion_heard: None,
+            expected_epoch: None,
             predecessor: None,
             failed_over_at: None,
         }
@@ -63,9 +70,10 @@ impl KnownMaster {
     /// carries over if that is the same server.
     pub(super) fn followed_by(&self, master: Master, round_began: Instant) -> Self {
         let mut next = Self::new(master, round_began);
-        if next.master.server.name == self.master.server.name {
+        if self.is(&next.master) {
             next.failover_began = self.failover_began;
             next.promotion_heard = self.promotion_heard;
+            next.expected_epoch = self.expected_epoch;
             next.predecessor = self.predecessor.clone();
             next.failed_over_at = self.failed_over_at;
         } else {
@@ -77,9 +85,30 @@ impl KnownMaster {
         next
     }
 
-    /// Forgets an announced promotion if this round would have found the new master. A round through
-    /// a shared address may have reached a sentinel that has not heard the news.
-    pub(super) fn settle_promotion(&mut self, round_began: Instant, is_shared: bool) {
+    /// Returns whether `master` is the same server, in any epoch.
+    pub(super) fn is(&self, master: &Master) -> bool {
+        self.master.server.name == master.server.name
+    }
+
+    pub(super) fn expect_epoch(&mut self, epoch: Option<u64>) {
+        self.expected_epoch = epoch.map(|epoch| (epoch, Instant::now()));
+    }
+
+    /// Forgets an announced promotion if the round that reported `named` would have found the new
+    /// master. A round through a shared address may have reached a sentinel that has not heard the
+    /// news.
+    pub(super) fn settle_promotion(
+        &mut self,
+        named: &Master,
+        round_began: Instant,
+        is_shared: bool,
+    ) {
+        if let Some((epoch, reported_at)) = self.expected_epoch
+            && named.epoch < Some(epoch)
+            && round_began < reported_at + REPORT_LIFETIME
+        {
+            return;
+        }
         let wait = if is_shared {
             TIME_TO_CONFIRM
         } else {

@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::MIN_FIRST_CONNECT_TIMEOUT;
 use crate::backend::redis::connection::server_error::ServerError;
-use crate::backend::redis::sentinel::Sentinels;
 use crate::backend::redis::sentinel::client::{QueryError, Sentinel};
+use crate::backend::redis::sentinel::{Sentinels, search};
 use crate::util::backoff::Backoff;
 
 /// Published by each sentinel when it switches to a new master.
@@ -26,8 +26,9 @@ const PROMOTION: &str = "+promoted-slave";
 /// Published by a sentinel that starts a failover, about 200 ms before it promotes a replica. The
 /// user may not be allowed to subscribe to it.
 const ATTEMPT: &str = "+try-failover";
+pub(super) const CHANNELS: [&str; 3] = [ATTEMPT, PROMOTION, SWITCH];
 /// How long a subscription can be idle before we send a `PING`.
-const PING_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The backoff between attempts to subscribe to a sentinel.
 const FIRST_LISTEN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_LISTEN_PAUSE: Duration = Duration::from_secs(1);
@@ -64,6 +65,7 @@ async fn listen(sentinels: Arc<Sentinels>) {
         join_all(listeners),
         join_all(checks),
         join_all(queries),
+        search::run(&sentinels),
         query_on_hints(&sentinels)
     );
 }
@@ -89,6 +91,7 @@ async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
     loop {
         // A failover may have been announced before we subscribed, so run a round now.
         sentinels.hint.notify_one();
+        sentinels.search.address_reached.notify_one();
         sentinel.on_reply();
         let on_prompt_reply = || {
             sentinel.on_reply();
@@ -240,11 +243,11 @@ impl Subscription {
     }
 }
 
-fn is_refusal(error: &RedisError) -> bool {
+pub(super) fn is_refusal(error: &RedisError) -> bool {
     matches!(ServerError::parse(error), ServerError::NoPermission(_))
 }
 
-fn on_message(sentinels: &Sentinels, message: &Msg) {
+pub(super) fn on_message(sentinels: &Sentinels, message: &Msg) {
     let payload = String::from_utf8_lossy(message.get_payload_bytes());
     let words: Vec<_> = payload.split(' ').collect();
     let channel = message.get_channel_name();

@@ -23,7 +23,7 @@
 //! 7. If only one address is listed, it may be *shared* by several sentinels, so that each round
 //!    reaches a different one. After an announcement, we then repeat the rounds for a while before
 //!    we trust the old master again. After the switch, we ignore sentinels that are still catching
-//!    up (see [`known`]).
+//!    up (see [`known`]). We also [`search`] for each of the sentinels, and subscribe to it.
 //!
 //! # Limitations
 //!
@@ -37,6 +37,8 @@
 mod client;
 mod known;
 mod listen;
+mod peer;
+mod search;
 #[cfg(test)]
 mod tests;
 mod urls;
@@ -59,6 +61,7 @@ use crate::backend::redis::sentinel::client::{
     MasterAddress, OutstandingReplies, QueryError, ReportedMaster, Sentinel, best,
 };
 use crate::backend::redis::sentinel::known::{KnownMaster, Master};
+use crate::backend::redis::sentinel::search::Search;
 use crate::backend::server_health::{Report, ServerHealth};
 use crate::backend::{BackendFuture, PushListener};
 use crate::error::Fault;
@@ -99,6 +102,7 @@ pub(crate) struct Sentinels {
     first_round_started: SetOnce<()>,
     /// Notified when the master may have changed.
     hint: Notify,
+    search: Search,
 }
 
 impl Sentinels {
@@ -125,6 +129,7 @@ impl Sentinels {
             connections: OnceLock::new(),
             first_round_started: SetOnce::new(),
             hint: Notify::new(),
+            search: Search::default(),
         });
         let endpoint = Box::new(Arc::clone(&this));
         let connections = Arc::new(Connections::new(template, endpoint, listener, options));
@@ -218,9 +223,12 @@ impl Sentinels {
         if is_shared && current.is_lagging(&master, round_began) {
             return current.keep(None);
         }
-        current.settle_promotion(round_began, is_shared);
-        let is_majority = named.votes > self.all.len() / 2;
-        let is_same_server = server.name == current.master.server.name;
+        current.settle_promotion(&master, round_began, is_shared);
+        // Peers only outvote a return to the old master. Any other one may come from new sentinels
+        // that the address has moved to.
+        let is_outvoted = current.is_predecessor(&server.name) && self.search.hears_several();
+        let is_majority = named.votes > self.all.len() / 2 && !is_outvoted;
+        let is_same_server = current.is(&master);
         // Reinstalled sentinels report the same master with a lower epoch.
         if master.epoch < current.master.epoch && !(is_majority && is_same_server) {
             let kept = current.keep(is_majority.then_some(master));

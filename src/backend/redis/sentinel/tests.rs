@@ -187,6 +187,23 @@ async fn an_announced_failback_is_followed_immediately() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_peer_only_blocks_the_master_until_a_failback_or_until_it_falls_silent() {
+    for (time, epoch, is_usable) in [(2, 0, false), (2, 2, true), (3, 0, true)] {
+        let sentinels = behind_one_address(Some(0));
+        sentinels.on_promotion(&server(1));
+        sentinels
+            .known
+            .lock()
+            .as_mut()
+            .unwrap()
+            .expect_epoch(Some(1));
+        sleep(Duration::from_secs(time)).await;
+        round(&sentinels, 1, Some(epoch));
+        assert_eq!(sentinels.is_current(&server(1)), is_usable);
+    }
+}
+
 /// Returns whether DNS counts as slow after these lookups. Each row has the milliseconds that the
 /// names of the master and of two sentinels take.
 async fn has_slow_dns_after(rows: &[[u16; 3]]) -> bool {

@@ -63,7 +63,10 @@ impl Connection {
         let mut rules = self.state.rules.subscribe();
         let (port, epoch) = {
             let rules = rules.borrow();
-            (rules.server, rules.epoch)
+            (
+                rules.servers[self.number % rules.servers.len()],
+                rules.epoch,
+            )
         };
         let server = TcpStream::connect(("127.0.0.1", port)).await?;
         client.set_nodelay(true)?;

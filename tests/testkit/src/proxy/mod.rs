@@ -60,8 +60,8 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Rules {
-    /// The port that new connections are forwarded to.
-    server: u16,
+    /// The ports that new connections are forwarded to in turn.
+    servers: Vec<u16>,
     requests: Mode,
     replies: Mode,
     refuses: bool,
@@ -128,7 +128,7 @@ impl Proxy {
             .expect("the listener should have a local address")
             .port();
         let rules = Rules {
-            server,
+            servers: vec![server],
             ..Rules::default()
         };
         let state = Arc::new(State {
@@ -159,7 +159,12 @@ impl Proxy {
     /// Forwards new connections to the server on another port. Existing connections are not
     /// affected.
     pub fn redirect_to(&self, server: u16) {
-        self.change(|rules| rules.server = server);
+        self.balance([server]);
+    }
+
+    /// Forwards new connections to these ports in turn, like a load balancer.
+    pub fn balance(&self, servers: impl IntoIterator<Item = u16>) {
+        self.change(|rules| rules.servers = servers.into_iter().collect());
     }
 
     /// Sets how requests and replies are handled from now on.

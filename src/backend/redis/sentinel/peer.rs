@@ -1,0 +1,202 @@
+//! A subscription to one of the sentinels behind a shared address, as found by the
+//! [`search`](super::search).
+//!
+//! We cannot choose to reach that sentinel again, so we query it over the subscribed connection,
+//! which needs RESP3. Its replies can keep us off an old master, but never name a new one.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use redis::{AsyncConnectionConfig, InfoDict, Msg, Pipeline, RedisResult, Value};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::backend::redis::connection::dial::Dialled;
+use crate::backend::redis::sentinel::Sentinels;
+use crate::backend::redis::sentinel::client::{QueryError, add_master_query};
+use crate::backend::redis::sentinel::known::Master;
+use crate::backend::redis::sentinel::listen::{CHANNELS, PING_INTERVAL, on_message};
+use crate::backend::timeout::pause_aware_timeout;
+
+/// A subscription that is closed on drop.
+pub(super) struct Peer {
+    pub(super) run_id: String,
+    status: Arc<Mutex<Status>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Status {
+    /// The last query was answered in time. The count includes the sentinel itself.
+    Prompt { sentinels_up: usize },
+    /// The link may be dead, or too slow for a new subscription. In the latter case, this one is the
+    /// only way to hear of a failover (M3).
+    Late,
+    /// The connection has failed, or the sentinel no longer monitors our master.
+    Ended,
+}
+
+impl Peer {
+    pub(super) fn status(&self) -> Status {
+        *self.status.lock()
+    }
+
+    pub(super) fn is_prompt(&self) -> bool {
+        self.sentinels_up().is_some()
+    }
+
+    /// Returns how many sentinels this one considers to be up, if its last reply was prompt.
+    pub(super) fn sentinels_up(&self) -> Option<usize> {
+        match self.status() {
+            Status::Prompt { sentinels_up } => Some(sentinels_up),
+            Status::Late | Status::Ended => None,
+        }
+    }
+}
+
+/// A connection to whichever sentinel the address led to.
+pub(super) struct Candidate {
+    pub(super) run_id: String,
+    sentinels: Arc<Sentinels>,
+    connection: Dialled,
+    /// Notified after each announcement, and when the connection closes.
+    pushed: Arc<Notify>,
+}
+
+impl Candidate {
+    pub(super) async fn connect(sentinels: &Arc<Sentinels>) -> Result<Self, QueryError> {
+        let (address, limit) = (&sentinels.all[0], sentinels.command_timeout);
+        let pushed = Arc::new(Notify::new());
+        let (listener, notify) = (Arc::clone(sentinels), Arc::clone(&pushed));
+        let config = AsyncConnectionConfig::new().set_push_sender(move |push| {
+            if let Some(message) = Msg::from_push_info(push) {
+                on_message(&listener, &message);
+            }
+            notify.notify_one();
+            Ok::<_, ()>(())
+        });
+        let host = address.resolve(Instant::now() + limit).await?;
+        let connection = within(limit, address.connect_to_any(&host, config)).await?;
+        address.lookups.on_response();
+        let mut connection = connection?;
+        // Redis 6.0 has no `SENTINEL MYID`.
+        let mut info = redis::cmd("INFO");
+        let info = info.arg("server").query_async(&mut connection.stream);
+        let info: InfoDict = within(limit, info).await??;
+        Ok(Self {
+            run_id: info.get("run_id").unwrap_or_default(),
+            sentinels: Arc::clone(sentinels),
+            connection,
+            pushed,
+        })
+    }
+
+    /// Subscribes to the announcements. Returns `None` if the sentinel does not name our master,
+    /// because it may then belong to another deployment.
+    pub(super) async fn subscribe(mut self) -> Result<Option<Peer>, QueryError> {
+        let limit = self.sentinels.command_timeout;
+        let (master, sentinels_up) = within(limit, self.query()).await??;
+        if !is_ours(&self.sentinels, &master) {
+            return Ok(None);
+        }
+        for channel in CHANNELS {
+            within(limit, self.connection.stream.subscribe(channel)).await??;
+        }
+        let status = Arc::new(Mutex::new(Status::Prompt { sentinels_up }));
+        Ok(Some(Peer {
+            run_id: self.run_id.clone(),
+            status: Arc::clone(&status),
+            _task: AbortOnDropHandle::new(tokio::spawn(self.monitor(master, status))),
+        }))
+    }
+
+    /// Queries the sentinel regularly and after each push, and updates `status`. `agreed` is the last
+    /// master that it named while we were using that master.
+    async fn monitor(self, mut agreed: Master, status: Arc<Mutex<Status>>) {
+        let sentinels = &self.sentinels;
+        let set_status = |new| {
+            if std::mem::replace(&mut *status.lock(), new) != new {
+                sentinels.search.peer_changed.notify_one();
+            }
+        };
+        scopeguard::defer!(set_status(Status::Ended));
+        loop {
+            let mut query = pin!(self.query());
+            let reply = match within(sentinels.command_timeout, &mut query).await {
+                Ok(reply) => reply.inspect(|&(_, sentinels_up)| {
+                    set_status(Status::Prompt { sentinels_up });
+                }),
+                Err(_) => {
+                    set_status(Status::Late);
+                    query.await
+                }
+            };
+            match reply {
+                Ok((named, _)) if is_ours(sentinels, &named) => agreed = named,
+                Ok((named, _)) if tolerate_disagreement(sentinels, &agreed, &named) => {}
+                _ => return,
+            }
+            let _ = timeout(PING_INTERVAL, self.pushed.notified()).await;
+        }
+    }
+
+    /// Returns the sentinel's master, and how many sentinels it considers to be up.
+    async fn query(&self) -> Result<(Master, usize), QueryError> {
+        let name = &*self.sentinels.master_name;
+        let mut pipeline = Pipeline::with_capacity(3);
+        add_master_query(&mut pipeline, name);
+        // Unlike `num-other-sentinels`, this leaves out dead sentinels, which are never forgotten.
+        pipeline.cmd("SENTINEL").arg("CKQUORUM").arg(name);
+        let mut stream = self.connection.stream.clone();
+        let replies = stream.send_packed_commands(&pipeline, 0, pipeline.len());
+        let mut replies = replies.await?;
+        let sentinels_up = usable_sentinels(replies.pop().unwrap_or(Value::Nil))?;
+        // A round can do without the epoch, but we would be denied it every second.
+        let replies: RedisResult<Vec<_>> = replies.into_iter().map(Value::extract_error).collect();
+        let named = self.sentinels.all[0].parse_master(replies?.into_iter(), Duration::ZERO)?;
+        Ok((self.sentinels.master_at(&named.address), sentinels_up))
+    }
+}
+
+fn is_ours(sentinels: &Sentinels, master: &Master) -> bool {
+    let known = sentinels.known.lock();
+    known.as_ref().is_some_and(|known| known.is(master))
+}
+
+/// Handles a peer that names a different master than ours. Returns `true` if a failover explains
+/// that, because either the peer or this locker has yet to catch up.
+fn tolerate_disagreement(sentinels: &Sentinels, agreed: &Master, named: &Master) -> bool {
+    let mut guard = sentinels.known.lock();
+    let Some(known) = guard.as_mut() else {
+        return false;
+    };
+    if !known.is(agreed) || named.epoch <= known.master.epoch {
+        return known.is_lagging(named, Instant::now());
+    }
+    known.expect_epoch(named.epoch);
+    let is_news = known.promotion_heard.is_none();
+    drop(guard);
+    if is_news {
+        sentinels.on_promotion(&agreed.server.name);
+    }
+    true
+}
+
+/// Parses a reply that starts with "OK 3 usable Sentinels" or "NOQUORUM 1 usable Sentinels".
+fn usable_sentinels(reply: Value) -> RedisResult<usize> {
+    let text: String = match reply.extract_error() {
+        Err(error) if error.code() == Some("NOQUORUM") => error.to_string(),
+        reply => redis::from_redis_value(reply?)?,
+    };
+    let count = text.split(' ').find_map(|word| word.parse().ok());
+    Ok(count.unwrap_or_default())
+}
+
+/// Limits one step. A limit for all of them would rule out a distant sentinel.
+async fn within<T>(limit: Duration, step: impl Future<Output = T>) -> Result<T, QueryError> {
+    let outcome = pause_aware_timeout(Instant::now() + limit, step).await;
+    outcome.ok_or(QueryError::TimedOut)
+}

@@ -1,0 +1,201 @@
+//! Searches for all the sentinels behind a shared address, such as a Kubernetes Service.
+//!
+//! Only the sentinel that leads a failover announces its start, so one subscription is not enough.
+//! We keep connecting to the address until we have a [`Peer`] for every sentinel that is up. The
+//! subscription in [`listen`](super::listen) stays as well, because it needs fewer permissions and
+//! works without RESP3.
+//!
+//! We never connect to the addresses that the sentinels report for each other. Those may be behind
+//! NAT or missing from the certificate, or may now belong to a host that must not get the password.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+use crate::backend::redis::connection::error_class::Resp3Refusal;
+use crate::backend::redis::sentinel::Sentinels;
+use crate::backend::redis::sentinel::client::QueryError;
+use crate::backend::redis::sentinel::listen::is_refusal;
+use crate::backend::redis::sentinel::peer::{Candidate, Peer, Status};
+use crate::util::backoff::{Backoff, jittered};
+
+/// The limits for the pause between two connections.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_QUICK_PAUSE: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// How long to search quickly after a change. The sentinels count a new pod as soon as it starts,
+/// but its Service leaves it out until it is ready.
+const QUICK_PERIOD: Duration = Duration::from_secs(120);
+
+/// The state that the search shares with the other tasks.
+#[derive(Default)]
+pub(super) struct Search {
+    /// Notified when the status of a peer has changed.
+    pub(super) peer_changed: Notify,
+    /// Notified when the ordinary subscription has been opened, which shows that an outage is over.
+    pub(super) address_reached: Notify,
+    prompt_peers: AtomicUsize,
+}
+
+impl Search {
+    /// Returns whether several of the current master's sentinels are replying.
+    pub(super) fn hears_several(&self) -> bool {
+        self.prompt_peers.load(Ordering::Relaxed) > 1
+    }
+}
+
+/// Keeps a subscription to each sentinel behind the address. Returns if several addresses are listed,
+/// or if the sentinels lack a permission or RESP3.
+pub(super) async fn run(sentinels: &Arc<Sentinels>) {
+    let [address] = &sentinels.all[..] else {
+        return;
+    };
+    address.has_peers.wait().await;
+    let search = &sentinels.search;
+    let mut peers: Vec<Peer> = Vec::new();
+    let mut pace = Pace::new();
+    loop {
+        peers.retain(|peer| peer.status() != Status::Ended);
+        let counts: Vec<_> = peers.iter().filter_map(Peer::sentinels_up).collect();
+        let (heard, up) = (counts.len(), counts.into_iter().max());
+        search.prompt_peers.store(heard, Ordering::Relaxed);
+        pace.observe(heard, up);
+        let is_complete = up.is_some_and(|up| heard >= up);
+        if is_complete {
+            // The late ones have been replaced, or the others consider them down.
+            peers.retain(Peer::is_prompt);
+        }
+        tokio::select! {
+            biased;
+            () = search.peer_changed.notified() => continue,
+            () = search.address_reached.notified(), if !is_complete => pace.restart(),
+            () = sleep_until(pace.next_attempt), if !is_complete => {}
+        }
+        let outcome = add_peer(sentinels, &mut peers).await;
+        // Once a sentinel has accepted us, one that is configured differently must not end the search.
+        if pace.up.is_none() && outcome.is_err_and(|error| is_unsupported(&error)) {
+            return;
+        }
+        pace.on_attempt();
+    }
+}
+
+/// Connects once, and subscribes if that reaches one of our sentinels that we do not hear yet.
+async fn add_peer(sentinels: &Arc<Sentinels>, peers: &mut Vec<Peer>) -> Result<(), QueryError> {
+    let candidate = Candidate::connect(sentinels).await?;
+    let mut prompt = peers.iter().filter(|peer| peer.is_prompt());
+    if prompt.any(|peer| peer.run_id == candidate.run_id) {
+        return Ok(());
+    }
+    match candidate.subscribe().await? {
+        Some(new) => {
+            peers.retain(|peer| peer.run_id != new.run_id);
+            peers.push(new);
+        }
+        // No sentinel has confirmed our master, so we may be the ones who are out of date.
+        None if peers.is_empty() => {}
+        None => return Ok(()),
+    }
+    // A failover may have been announced before we subscribed, so run a round now.
+    sentinels.hint.notify_one();
+    Ok(())
+}
+
+fn is_unsupported(error: &QueryError) -> bool {
+    matches!(error, QueryError::Redis(error)
+        if is_refusal(error) || Resp3Refusal::of(error) == Some(Resp3Refusal::Known))
+}
+
+/// Decides when to connect again. The address may never lead to the missing sentinels, so we back
+/// off unless something has changed recently.
+struct Pace {
+    next_attempt: Instant,
+    backoff: Backoff,
+    changed_at: Option<Instant>,
+    /// The number of prompt peers.
+    heard: usize,
+    /// How many sentinels were last reported to be up, or `None` if we have never had a peer.
+    up: Option<usize>,
+}
+
+impl Pace {
+    fn new() -> Self {
+        Self {
+            next_attempt: Instant::now(),
+            backoff: Backoff::new(MIN_PAUSE, MAX_PAUSE),
+            changed_at: None,
+            heard: 0,
+            up: None,
+        }
+    }
+
+    fn observe(&mut self, heard: usize, up: Option<usize>) {
+        let up = up.or(self.up);
+        if (heard, up) != (self.heard, self.up) {
+            // Finding the first sentinel is no sign that the address leads to any other.
+            self.changed_at = self.up.map(|_| Instant::now());
+            (self.heard, self.up) = (heard, up);
+            self.restart();
+        }
+    }
+
+    fn restart(&mut self) {
+        self.backoff.reset();
+        self.next_attempt = self.next_attempt.min(Instant::now() + MIN_PAUSE);
+    }
+
+    fn on_attempt(&mut self) {
+        let pause = match self.changed_at.map(|at| at.elapsed()) {
+            // Reaching a particular sentinel is a matter of chance, so doubling would be too steep.
+            Some(age) if age < QUICK_PERIOD => {
+                jittered((age / 4).clamp(MIN_PAUSE, MAX_QUICK_PAUSE))
+            }
+            _ => self.backoff.next(),
+        };
+        self.next_attempt = Instant::now() + pause;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Counts the attempts in the next `seconds`, while the numbers of sentinels stay as given.
+    async fn attempts(pace: &mut Pace, heard: usize, up: usize, seconds: u64) -> usize {
+        let end = Instant::now() + Duration::from_secs(seconds);
+        let mut count = 0;
+        loop {
+            pace.observe(heard, Some(up));
+            sleep_until(pace.next_attempt.min(end)).await;
+            if Instant::now() >= end {
+                return count;
+            }
+            pace.on_attempt();
+            count += 1;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_address_that_only_leads_to_one_sentinel_is_soon_tried_rarely() {
+        fastrand::seed(1);
+        let mut pace = Pace::new();
+        assert!((10..16).contains(&attempts(&mut pace, 1, 3, 60).await));
+        assert!((15..26).contains(&attempts(&mut pace, 1, 3, 600).await));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_search_is_quick_for_two_minutes_after_each_change() {
+        fastrand::seed(1);
+        let mut pace = Pace::new();
+        pace.observe(1, Some(3));
+        for (heard, up) in [(2, 3), (2, 4), (1, 4)] {
+            assert!(attempts(&mut pace, heard, up, 1).await >= 10);
+            assert!((200..300).contains(&attempts(&mut pace, heard, up, 119).await));
+            assert!(attempts(&mut pace, heard, up, 60).await < 16);
+            assert!((15..26).contains(&attempts(&mut pace, heard, up, 600).await));
+        }
+    }
+}
