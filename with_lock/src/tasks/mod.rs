@@ -2,4 +2,6 @@
 
 pub(crate) mod nested;
 pub(crate) mod operator;
+mod queries;
 pub(crate) mod run;
+mod survey;

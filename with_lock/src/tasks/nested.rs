@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use redlease::{Lock, LockGuard};
 
-use crate::tasks::operator::first_holders;
+use crate::tasks::queries::first_holders;
 
 /// The environment variable that lists the enclosing locks, as a JSON array of `[key, value]` pairs
 /// with the outermost lock first.

@@ -1,19 +1,15 @@
 //! The `status`, `list` and `release` subcommands.
 
 use std::io::{self, Write};
-use std::time::Duration;
 
-use redlease::redis::RedisError;
-use redlease::{Error, Holders, Holds, Lock, Locker};
-use tokio::time::{Instant, sleep};
+use redlease::{Error, Holder, Holders, Holds, Lock, Locker};
 
 use crate::command_line::arguments::{List, Release, Status};
+use crate::connecting::redis_options::Client;
 use crate::exit::{Failure, REFUSED, check_output, print_diagnostic};
 use crate::output::report::{self, in_one_line, shortened};
-
-/// How much longer to keep asking for the holders after a DNS lookup was late.
-const TIME_FOR_DNS: Duration = Duration::from_secs(9);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+use crate::tasks::queries::first_holders;
+use crate::tasks::survey::Survey;
 
 impl Status {
     pub(crate) async fn run(&self) -> Result<(), Failure> {
@@ -78,37 +74,87 @@ impl Release {
         let client = self.redis.client()?;
         let explain = |error| client.explain(error);
         let members = client.quorum_members()?;
+        if !members.is_empty() {
+            return self.take_from_quorum(&client, &members).await;
+        }
         // `force_release` deletes the key whatever it holds, so first check that it is a lock.
-        let (lock, holders) = if members.is_empty() {
-            let (lock, holders) = find(&client.locker, &self.key).await;
-            let holders = holders.map_err(explain)?;
-            // Do not delete a key that has no holders. It could be an application's sorted set that
-            // only looks like a list of expired readers.
-            if holders.holders.is_empty() {
-                return print("was free");
-            }
-            (lock, holders)
-        } else {
-            let lock = client.locker.mutex(&*self.key);
-            // A forced release is not safe to retry, so let a query open its connections.
-            let (holders, _) =
-                tokio::join!(holders_at_any(&members, &self.key), first_holders(&lock));
-            (lock, holders.map_err(explain)?)
-        };
-        self.check_is_lock(&holders)?;
+        let (lock, holders) = find(&client.locker, &self.key).await;
+        let holders = holders.map_err(explain)?;
+        // Do not delete a key that has no holders. It could be an application's sorted set that
+        // only looks like a list of expired readers.
+        if holders.holders.is_empty() {
+            return print("was free");
+        }
+        self.check_may_delete(holders.holders.iter().find(|holder| holder.owner.is_none()))?;
         if !lock.force_release().await.map_err(explain)? {
             return print("was free");
         }
-        // Print the details to stderr, because scripts compare stdout with "released".
-        if !holders.holders.is_empty() {
-            let holders = in_one_line(&holders);
-            print_diagnostic(format_args!("lock {:?}: the lock was {holders}", self.key));
+        self.print_released(&holders)
+    }
+
+    async fn take_from_quorum(&self, client: &Client, members: &[Locker]) -> Result<(), Failure> {
+        let (key, explain) = (&*self.key, |error| client.explain(error));
+        let lock = client.locker.mutex(key);
+        let members = members.iter().map(|member| member.mutex(key)).collect();
+        let survey = Survey::take(&lock, members).await.map_err(explain)?;
+        let found = survey.holders();
+        let foreign = found.holders.iter().find(|it| !is_releasable_by_owner(it));
+        self.check_may_delete(foreign)?;
+
+        let mut verdicts = Vec::new();
+        if foreign.is_some() {
+            verdicts.push(lock.force_release().await);
+        } else {
+            // A server that did not answer may hold application data, so use the script that checks
+            // and deletes in one step. The majority's owner goes last, because its release can
+            // pass the lock to one of the others.
+            for owner in survey.owners() {
+                verdicts.push(lock.force_release_owner(owner).await);
+            }
         }
+        let after = survey.recheck().await;
+
+        // A verdict is the majority's, so it can be `false` or an error although keys were deleted.
+        let is_confirmed = verdicts.iter().any(|verdict| matches!(verdict, Ok(true)));
+        let is_released = match verdicts.into_iter().filter_map(Result::err).next_back() {
+            _ if is_confirmed => true,
+            Some(error) if after.remaining > 0 => return Err(explain(error)),
+            Some(_) => true,
+            // Several owners can block the lock together, without any of them having a majority.
+            None => survey.is_taken() && !survey.is_agreed(),
+        };
+        if after.remaining > 0 {
+            print_diagnostic(format_args!(
+                "warning: lock {key:?}: the key may remain on {} of the servers that were checked",
+                after.remaining
+            ));
+        }
+        let has_passed_on = !is_confirmed && !after.newcomers.holders.is_empty();
+        if has_passed_on {
+            print_diagnostic(format_args!(
+                "lock {key:?}: the lock was left to its new owner, and is now {}",
+                in_one_line(&after.newcomers)
+            ));
+        }
+        if is_released {
+            self.print_released(&found)
+        } else if has_passed_on && survey.is_taken() {
+            print("not held by that owner")
+        } else {
+            print("was free")
+        }
+    }
+
+    fn print_released(&self, holders: &Holders) -> Result<(), Failure> {
+        // Print the details to stderr, because scripts compare stdout with "released".
+        let holders = in_one_line(holders);
+        print_diagnostic(format_args!("lock {:?}: the lock was {holders}", self.key));
         print("released")
     }
 
-    fn check_is_lock(&self, holders: &Holders) -> Result<(), Failure> {
-        let Some(foreign) = holders.holders.iter().find(|holder| holder.owner.is_none()) else {
+    /// Fails if there is a `foreign` value, unless `--foreign` allows deleting it.
+    fn check_may_delete(&self, foreign: Option<&Holder>) -> Result<(), Failure> {
+        let Some(foreign) = foreign else {
             return Ok(());
         };
         let held = match foreign.holds {
@@ -142,67 +188,14 @@ async fn find(locker: &Locker, key: &str) -> (Lock, Result<Holders, Error>) {
     (mutex, holders)
 }
 
-/// Returns the holders of a lock whose locker has not connected yet. A single query times out long
-/// before a slow DNS lookup is answered, but the locker keeps connecting in the background.
-pub(crate) async fn first_holders(lock: &Lock) -> Result<Holders, Error> {
-    let mut holders = lock.holders().await;
-    if holders.as_ref().is_err_and(is_late_lookup) {
-        let deadline = Instant::now() + TIME_FOR_DNS;
-        while matches!(holders, Err(Error::Unavailable { .. })) && Instant::now() < deadline {
-            sleep(RETRY_PAUSE).await;
-            holders = lock.holders().await;
-        }
-    }
-    holders
-}
-
-/// Returns whether `error` means that a DNS lookup has not been answered yet. The library reports
-/// this as an I/O error of kind `WouldBlock`.
-fn is_late_lookup(error: &Error) -> bool {
-    let Error::Unavailable { source, .. } = error else {
-        return false;
-    };
-    let source = source.downcast_ref::<io::Error>();
-    source.is_some_and(|source| source.kind() == io::ErrorKind::WouldBlock)
-}
-
-/// Returns the holders of `key` on every server in a quorum.
-///
-/// Asking only a majority is not enough. A forced release deletes the key on all servers, so all of
-/// them must be checked for application data. A key on a minority can also block every acquire
-/// while another server is down.
-async fn holders_at_any(members: &[Locker], key: &str) -> Result<Holders, Error> {
-    let mut all = Holders::default();
-    let locks = members.iter().map(|member| member.mutex(key));
-    let queries: Vec<_> = locks
-        .map(|lock| tokio::spawn(async move { first_holders(&lock).await }))
-        .collect();
-    for query in queries {
-        let found = match query.await.expect("querying the holders should not panic") {
-            Ok(found) => found,
-            Err(error) if is_wrong_type(&error) => return Err(error),
-            // Skip this server. The release will fail there too, and it only needs a majority.
-            Err(_) => continue,
-        };
-        for holder in found.holders {
-            if all.holders.iter().all(|known| known.value != holder.value) {
-                all.holders.push(holder);
-            }
-        }
-    }
-    Ok(all)
-}
-
-/// Returns whether `error` means that the key holds the wrong type of data. Redis reports this as
-/// `WRONGTYPE`, and the library as an I/O error of kind `InvalidInput`.
-pub(crate) fn is_wrong_type(error: &Error) -> bool {
-    let Error::Refused { source, .. } = error else {
-        return false;
-    };
-    let answer = source.downcast_ref::<RedisError>();
-    let explanation = source.downcast_ref::<io::Error>();
-    answer.is_some_and(|answer| answer.code() == Some("WRONGTYPE"))
-        || explanation.is_some_and(|explanation| explanation.kind() == io::ErrorKind::InvalidInput)
+/// Returns whether `force_release_owner` can release this holder of a mutex. The library also finds
+/// an owner in values that it would not write for one: with a control character in the label, or
+/// with the prefix of a shared lock.
+fn is_releasable_by_owner(holder: &Holder) -> bool {
+    let label = holder.value.splitn(2, |&byte| byte == b':').nth(1);
+    let is_valid =
+        |owner: &str| label == Some(owner.as_bytes()) && !owner.contains(char::is_control);
+    holder.owner.as_deref().is_some_and(is_valid)
 }
 
 fn print(text: &str) -> Result<(), Failure> {

@@ -25,7 +25,7 @@ use crate::supervision::watcher::Watcher;
 use crate::system::children::Children;
 use crate::system::processes::Group;
 use crate::system::signals::{self, STOPPING, Signals};
-use crate::tasks::{nested, operator};
+use crate::tasks::{nested, queries};
 
 /// The timeout for looking up the holders after we failed to acquire the lock.
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -144,7 +144,7 @@ impl Run {
         };
         let guard = self.acquire_and_report(lock, acquiring).await;
         let guard = guard.map_err(|error| {
-            let hint = operator::is_wrong_type(&error).then_some(KIND_HINT);
+            let hint = queries::is_wrong_type(&error).then_some(KIND_HINT);
             client.explain(error).with_hint(hint)
         })?;
         if guard.is_none() && is_nested {

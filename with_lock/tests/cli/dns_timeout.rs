@@ -102,3 +102,27 @@ fn each_task_works_on_each_deployment_while_dns_is_slow() {
         assert_eq!(end.code, Some(code), "{case}: {end:?}");
     }
 }
+
+#[test]
+fn a_forced_release_does_not_wait_for_one_hanging_name_of_a_quorum() {
+    let folder = tempfile::tempdir().unwrap();
+    let library = shared_library(folder.path(), SILENT);
+    let servers = Servers::start(2);
+    let urls = format!("redis://redis.invalid/ {}", servers.urls().join(" "));
+    // With one copy of the key, the two servers that answer cannot decide who holds the lock.
+    for copies in [2, 1] {
+        for server in &servers.0[..copies] {
+            let _: () = server.command(&["SET", "job", "550e8400-e29b-41d4-a716-446655440000:a"]);
+        }
+        let mut command = with_lock(&servers.0[0], "release --force --quorum job");
+        command.env("REDIS_URL", &urls).env("LD_PRELOAD", &library);
+        let begun = Instant::now();
+        let end = Running::start(&mut command).end();
+        let took = begun.elapsed();
+        assert!(
+            took < Duration::from_secs(9),
+            "with_lock should not wait 10 s for the lookup, but took {took:?}"
+        );
+        assert_eq!((end.code, servers.with_key("job")), (Some(0), 0), "{end:?}");
+    }
+}

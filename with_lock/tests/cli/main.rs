@@ -16,6 +16,7 @@ mod loss;
 mod man_page;
 mod messages;
 mod operators;
+mod quorum_release;
 mod running;
 mod signals;
 mod slow_scans;
