@@ -202,6 +202,11 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Sends `SIGTERM` to the job, and returns whether it has exited within `grace`.
+    ///
+    /// Finding the job takes a scan of `/proc`. If the lease ends during a slow scan, the watcher
+    /// may conclude that we have hung, and suspend the job once. We therefore scan again after
+    /// `SIGTERM`, to resume the job. `grace` starts at `SIGTERM` if the command is running, and
+    /// after the second scan if it is suspended, is hidden in `/proc` or has exited.
     async fn terminate(&mut self, grace: Duration) -> bool {
         // Without a grace period, the scans would send no heartbeats after a loss.
         self.grace = grace;
