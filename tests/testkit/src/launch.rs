@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -45,6 +45,8 @@ pub struct Launch {
     files: Vec<(&'static str, String)>,
     /// Only the configuration decides what the server persists.
     is_plain: bool,
+    /// The loopback address to listen on, if it is not 127.0.0.1.
+    pub(crate) host: Option<Ipv4Addr>,
     tls: Option<Tls>,
     pub(crate) network: Option<Network>,
 }
@@ -114,6 +116,11 @@ impl Launch {
         self
     }
 
+    /// Returns the loopback address that the server listens on.
+    pub(crate) fn host(&self) -> Ipv4Addr {
+        self.host.unwrap_or(Ipv4Addr::LOCALHOST)
+    }
+
     /// Returns whether the server also listens with TLS.
     pub(crate) fn has_tls(&self) -> bool {
         self.tls.is_some()
@@ -161,7 +168,8 @@ impl Launch {
             command.args(is_kvrocks.then_some("-c")).arg(CONFIGURATION);
         }
         command
-            .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
+            .args(["--port", &port.to_string()])
+            .args(["--bind", &self.host().to_string()])
             .args(["--unixsocket", SOCKET]);
         if !self.is_plain && !is_kvrocks {
             command.args(["--save", "", "--appendonly", "no"]);

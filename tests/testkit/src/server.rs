@@ -1,6 +1,7 @@
 //! A redis-server that runs as a child process.
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Child;
@@ -69,7 +70,7 @@ impl Server {
 
     /// Returns the server's TCP URL.
     pub fn url(&self) -> String {
-        format!("redis://127.0.0.1:{}/", self.port)
+        format!("redis://{}:{}/", self.launch.host(), self.port)
     }
 
     /// Returns the server's TLS URL. Panics if it was started without TLS.
@@ -78,7 +79,7 @@ impl Server {
             self.launch.has_tls(),
             "`tls_url` needs a server that was started with TLS"
         );
-        format!("rediss://127.0.0.1:{}/", self.tls_port())
+        format!("rediss://{}:{}/", self.launch.host(), self.tls_port())
     }
 
     /// Returns the port on which the server listens with TLS, if TLS is enabled.
@@ -265,6 +266,17 @@ impl Server {
         }
         let output = output_in(self.folder());
         panic!("redis-server did not come back up after the restart:\n{output}");
+    }
+
+    /// Restarts a running server at another loopback address, which it also connects from.
+    pub(crate) fn restart_at(&mut self, host: Ipv4Addr) {
+        // Before Redis 7, a server connects from the address that it listens on.
+        if self.has_parameter("bind-source-addr") {
+            let source = ["--bind-source-addr".to_owned(), host.to_string()];
+            self.launch.arguments.extend(source);
+        }
+        self.launch.host = Some(host);
+        self.restart();
     }
 }
 

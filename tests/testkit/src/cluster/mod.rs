@@ -5,6 +5,7 @@ mod quick_start;
 mod view;
 
 use std::collections::HashSet;
+use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
@@ -141,6 +142,22 @@ impl Cluster {
             self.nodes[added].command::<()>(&["CLUSTER", "REPLICATE", &self.ids[master]]);
         }
         added
+    }
+
+    /// Restarts a node at another loopback address, like a pod that keeps its volume, and waits
+    /// until the other nodes know that address. Adding nodes and migrating slots only work while all
+    /// nodes are at 127.0.0.1.
+    pub async fn restart_at(&mut self, node: usize, host: Ipv4Addr) {
+        self.nodes[node].command::<()>(&["CLUSTER", "SAVECONFIG"]);
+        self.nodes[node].restart_at(host);
+        let address = format!("{host}:");
+        eventually_converged("the other nodes know the new address", || {
+            let lines = self.nodes.iter().flat_map(view);
+            lines
+                .filter(|line| line.id == self.ids[node] && !line.has_flag("myself"))
+                .all(|line| line.address.starts_with(&address))
+        })
+        .await;
     }
 
     /// Returns the TCP URLs of the nodes.

@@ -8,6 +8,8 @@ use crate::server::Server;
 #[derive(Debug)]
 pub(super) struct NodeLine {
     pub(super) id: String,
+    /// The address, in the form `ip:port@bus_port`.
+    pub(super) address: String,
     pub(super) flags: String,
     /// The ID of the node's master, or `-`.
     pub(super) master: String,
@@ -44,6 +46,7 @@ impl NodeLine {
         let slots = words[8..].iter().filter(|word| !word.starts_with('['));
         Self {
             id: words[0].to_owned(),
+            address: words[1].to_owned(),
             flags: words[2].to_owned(),
             master: words[3].to_owned(),
             epoch: words[6]
