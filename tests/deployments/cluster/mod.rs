@@ -2,6 +2,7 @@
 
 mod faults;
 mod moving_slots;
+mod new_addresses;
 mod replaced;
 mod states;
 

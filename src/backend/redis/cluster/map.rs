@@ -1,6 +1,7 @@
 //! The slot map, which records the master that owns each hash slot of a cluster.
 
 use std::mem;
+use std::ops::RangeInclusive;
 
 use redis::Value;
 
@@ -13,31 +14,22 @@ pub(super) struct Address {
     pub(super) port: u16,
 }
 
-/// The masters of a cluster and their slots, as reported by one server.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct SlotMap {
-    pub(super) masters: Vec<Address>,
-    /// For each slot, the index of its master in `masters`.
-    owners: Vec<u16>,
+/// Consecutive slots that have the same master.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct SlotRange {
+    pub(super) slots: RangeInclusive<usize>,
+    pub(super) master: Address,
+    /// The master's node ID, if the server reports IDs.
+    pub(super) id: Option<String>,
 }
 
-/// The value in `owners` for a slot that has no master.
-const NO_OWNER: u16 = u16::MAX;
-
-impl SlotMap {
-    pub(super) fn empty() -> Self {
-        Self {
-            masters: Vec::new(),
-            owners: vec![NO_OWNER; SLOTS],
-        }
-    }
-
+impl SlotRange {
     /// Parses a `CLUSTER SLOTS` reply from the server at `queried_host`. Returns `None` if the
     /// reply is malformed.
     ///
-    /// If a master's host is unknown (reported as `?`), its slots are left unassigned. We do not
+    /// If a master's host is unknown (reported as `?`), its ranges are left out. We do not
     /// fall back to the replicas listed after it, because replicas do not serve slots.
-    pub(super) fn parse(reply: &Value, queried_host: &str) -> Option<Self> {
+    pub(super) fn parse_all(reply: &Value, queried_host: &str) -> Option<Vec<Self>> {
         let Value::Array(ranges) = reply else {
             return None;
         };
@@ -59,17 +51,45 @@ impl SlotMap {
             if slots.is_empty() || *slots.end() >= SLOTS {
                 return None;
             }
-            parsed.push((slots, parse_address(master, queried_host)?));
+            let id = master
+                .get(2)
+                .and_then(|id| redis::from_redis_value_ref(id).ok());
+            if let Some(master) = parse_address(master, queried_host)? {
+                parsed.push(Self { slots, master, id });
+            }
         }
         // Servers may list the same ranges in different orders. Sort them so that the maps compare
         // equal.
-        parsed.sort_by_key(|(slots, _)| *slots.start());
+        parsed.sort_by_key(|range| *range.slots.start());
+        Some(parsed)
+    }
+}
+
+/// The masters of a cluster and their slots, as reported by one server.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct SlotMap {
+    pub(super) masters: Vec<Address>,
+    /// For each slot, the index of its master in `masters`.
+    owners: Vec<u16>,
+}
+
+/// The value in `owners` for a slot that has no master.
+const NO_OWNER: u16 = u16::MAX;
+
+impl SlotMap {
+    pub(super) fn empty() -> Self {
+        Self {
+            masters: Vec::new(),
+            owners: vec![NO_OWNER; SLOTS],
+        }
+    }
+
+    /// Creates a map from sorted ranges. Returns `None` if they have too many masters.
+    pub(super) fn from_ranges(ranges: &[SlotRange]) -> Option<Self> {
         let mut map = Self::empty();
-        for (slots, master) in parsed {
-            if let Some(master) = master {
-                let index = map.index_of(master)?;
-                map.owners[slots].fill(index);
-            }
+        for range in ranges {
+            let index = map.index_of(range.master.clone())?;
+            map.owners[range.slots.clone()].fill(index);
         }
         Some(map)
     }
@@ -113,6 +133,11 @@ impl SlotMap {
         index.is_none_or(|index| mem::replace(&mut self.owners[slot], index) != index)
     }
 
+    /// Adds `master` without any slots, unless it is already in the map.
+    pub(super) fn include(&mut self, master: Address) {
+        self.index_of(master);
+    }
+
     /// Returns the index of `master`, adding it to the map if it is new.
     fn index_of(&mut self, master: Address) -> Option<u16> {
         let index = self.position(&master).unwrap_or_else(|| {
@@ -154,6 +179,10 @@ mod tests {
 
     use super::*;
 
+    fn parse(reply: &Value, queried_host: &str) -> Option<SlotMap> {
+        SlotMap::from_ranges(&SlotRange::parse_all(reply, queried_host)?)
+    }
+
     fn text(text: &str) -> Value {
         Value::BulkString(text.as_bytes().to_vec())
     }
@@ -183,7 +212,7 @@ mod tests {
             range(0, 99, &[(text("h"), 1), (text("h"), 4)]),
             range(100, 16_383, &[(text("h"), 2)]),
         ]);
-        let map = SlotMap::parse(&reply, "asked").unwrap();
+        let map = parse(&reply, "asked").unwrap();
         assert!(map.is_complete());
         assert_eq!(master_of(&map, 0), Some(&at(1)));
         assert_eq!(master_of(&map, 99), Some(&at(1)));
@@ -196,7 +225,7 @@ mod tests {
     fn a_master_without_a_host_uses_the_host_of_the_queried_server() {
         for host in [Value::Nil, text("")] {
             let reply = Value::Array(vec![range(0, 16_383, &[(host, 1)])]);
-            let map = SlotMap::parse(&reply, "h").unwrap();
+            let map = parse(&reply, "h").unwrap();
             assert_eq!(master_of(&map, 5), Some(&at(1)));
         }
     }
@@ -204,7 +233,7 @@ mod tests {
     #[test]
     fn slots_stay_unassigned_if_their_master_has_an_unknown_host() {
         let reply = Value::Array(vec![range(0, 9, &[(text("?"), 1), (text("h"), 4)])]);
-        let map = SlotMap::parse(&reply, "asked").unwrap();
+        let map = parse(&reply, "asked").unwrap();
         assert_eq!(map.covered(), 0);
         assert_eq!(master_of(&map, 5), None);
     }
@@ -221,7 +250,7 @@ mod tests {
             Value::Array(vec![range(0, 5, &[(text("h"), 70_000)])]),
             Value::Array(vec![range(0, 5, &[(Value::Int(1), 1)])]),
         ] {
-            assert_eq!(SlotMap::parse(&reply, "asked"), None, "{reply:?}");
+            assert_eq!(parse(&reply, "asked"), None, "{reply:?}");
         }
     }
 
@@ -240,7 +269,7 @@ mod tests {
                 first = end;
                 range
             });
-            let mut map = SlotMap::parse(&Value::Array(ranges.collect()), "asked").unwrap();
+            let mut map = parse(&Value::Array(ranges.collect()), "asked").unwrap();
             map.assign(moved, at(9999));
             expected[moved] = at(9999);
             for (slot, master) in expected.iter().enumerate() {

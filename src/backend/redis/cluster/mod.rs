@@ -14,6 +14,7 @@
 
 mod map;
 mod members;
+mod own_address;
 mod refresh;
 mod shard;
 

@@ -18,8 +18,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::backend::MIN_FIRST_CONNECT_TIMEOUT;
 use crate::backend::fan_out::FanOut;
-use crate::backend::redis::cluster::map::SlotMap;
+use crate::backend::redis::cluster::map::{Address, SlotMap, SlotRange};
 use crate::backend::redis::cluster::members::Members;
+use crate::backend::redis::cluster::own_address::View;
 use crate::backend::redis::cluster::{Cluster, host_of};
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::server_error;
@@ -37,7 +38,13 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(1);
 
 /// What one server reports about its cluster.
+#[derive(Clone)]
 struct Report {
+    /// The announced address at which we reached the server. This is `None` for a seed.
+    source: Option<Address>,
+    /// The ranges as the server reported them.
+    ranges: Vec<SlotRange>,
+    /// The map that the server votes for.
     slots: SlotMap,
     members: Members,
 }
@@ -89,7 +96,8 @@ impl Cluster {
                 counted.extend(most_common(&reports.from_seeds));
             }
         }
-        let Some(report) = most_common(counted) else {
+        let counted = with_corrected_addresses(&counted);
+        let Some(report) = most_common(&counted) else {
             return Err(reports.fault.unwrap_or_else(|| self.no_map_fault()));
         };
         self.update(report.slots.clone(), report.members.clone());
@@ -98,7 +106,10 @@ impl Cluster {
 
     /// Queries the servers for their slot maps.
     async fn query_servers(&self) -> Reports {
-        let masters = self.topology.read().connections.clone();
+        let (masters, addresses) = {
+            let topology = self.topology.read();
+            (topology.connections.clone(), topology.slots.masters.clone())
+        };
         let members = self.topology.read().members.clone();
         let is_first = masters.is_empty();
         let timeout = if is_first {
@@ -125,7 +136,10 @@ impl Cluster {
         while let Ok(Some((number, reply))) = timeout_at(deadline, requests.next()).await {
             match reply {
                 Ok(report) if report.slots.covered() == 0 => {}
-                Ok(report) if number < master_count => reports.from_masters.push(report),
+                Ok(report) if number < master_count => {
+                    let source = Some(addresses[number].clone());
+                    reports.from_masters.push(Report { source, ..report });
+                }
                 Ok(report) if members.may_be_same_cluster(&report.members) => {
                     reports.from_seeds.push(report)
                 }
@@ -186,9 +200,13 @@ async fn fetch_from(connection: &Connection, deadline: Instant) -> Result<Report
         }
         reply => reply?,
     };
-    let slots = SlotMap::parse(&reply, host_of(connection.server()));
+    let malformed = || connection.unexpected(&reply);
+    let ranges =
+        SlotRange::parse_all(&reply, host_of(connection.server())).ok_or_else(malformed)?;
     Ok(Report {
-        slots: slots.ok_or_else(|| connection.unexpected(&reply))?,
+        source: None,
+        slots: SlotMap::from_ranges(&ranges).ok_or_else(malformed)?,
+        ranges,
         members: Members::from_slots_reply(&reply),
     })
 }
@@ -218,6 +236,30 @@ async fn fetch_from_seed(seed: Arc<Connections>, deadline: Instant) -> Result<Re
     let reply = fetch_from(&connection, deadline).await;
     seed.close();
     reply
+}
+
+/// Corrects the address that each master reports for itself. This must precede the vote, because maps
+/// that differ in these addresses could not outvote a stale map.
+fn with_corrected_addresses(reports: &[&Report]) -> Vec<Report> {
+    let views: Vec<_> = reports
+        .iter()
+        .map(|report| View::new(report.source.as_ref(), &report.ranges))
+        .collect();
+    let correct = |(&report, view): (&&Report, &View<'_>)| {
+        let mut report = report.clone();
+        let ranges = view.corrected(&views);
+        if let Some(slots) = ranges.as_deref().and_then(SlotMap::from_ranges) {
+            report.slots = slots;
+        } else if let Some(source) = &report.source
+            && view.has_shared_address()
+        {
+            // Keep querying this server. If there are only two masters, each map would otherwise lead
+            // only to the other master, and no refresh would have two maps to compare.
+            report.slots.include(source.clone());
+        }
+        report
+    };
+    reports.iter().zip(&views).map(correct).collect()
 }
 
 /// Returns a report with the most commonly reported slot map, preferring maps that cover all slots.
