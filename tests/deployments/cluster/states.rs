@@ -1,11 +1,13 @@
 //! A Redis Cluster that grows, has unassigned slots, or is briefly down.
 
-use std::time::Duration;
+use std::fmt::Debug;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use redlease::{Error, Locker};
 use testkit::*;
 
+use crate::cluster::source_of;
 use crate::common::waiters::*;
 
 /// Longer than any wait in these tests.
@@ -88,6 +90,51 @@ async fn unassigned_slots_do_not_affect_locks_in_other_slots() {
     assert_lock_works(&locker, 0).await;
     held.renew().await.unwrap();
     held.unlock().await.unwrap();
+}
+
+/// Waits until `call` fails because of `cause`. On a busy machine, it may time out first.
+async fn until_unavailable<T: Debug>(cause: &str, call: impl AsyncFn() -> Result<T, Error>) {
+    let deadline = Instant::now() + DEADLINE;
+    loop {
+        let error = call().await.unwrap_err();
+        assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+        if source_of(&error).contains(cause) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "expected {cause:?} in {error:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_cluster_without_slots_is_reported_as_such_until_it_has_some() {
+    let node = Server::with(&["--cluster-enabled", "yes"]);
+    let down = Proxy::in_front_of(node.port);
+    down.refuse();
+    let builder = Locker::builder().outage_limit(DEADLINE);
+    let lazy = builder.cluster_lazily([node.url()]).unwrap();
+    let lock = lazy.mutex("k");
+    let cause = "no slots have been assigned";
+    tokio::join!(
+        until_unavailable(cause, || Locker::cluster([node.url()])),
+        until_unavailable(cause, || Locker::cluster([down.url(), node.url()])),
+        until_unavailable(cause, || lock.try_lock_for(Duration::from_secs(1))),
+    );
+    node.own_all_slots();
+    assert_lock_works(&lazy, 0).await;
+}
+
+#[tokio::test]
+async fn masters_without_the_preferred_host_names_are_reported_as_such() {
+    let cluster = masters(1, &[], true);
+    let (node, endpoint) = (&cluster.nodes[0], "cluster-preferred-endpoint-type");
+    if !node.has_parameter(endpoint) {
+        return report_skip("the server cannot announce host names");
+    }
+    node.command::<()>(&["CONFIG", "SET", endpoint, "hostname"]);
+    until_unavailable("cluster-announce-hostname", || {
+        Locker::cluster([node.url()])
+    })
+    .await;
 }
 
 /// With `cluster-allow-reads-when-down`, a script runs until its first write instead of being

@@ -58,7 +58,7 @@ struct Reports {
     from_foreign_seeds: Vec<Report>,
     /// Whether more than half of the masters have reported.
     has_majority: bool,
-    /// The error from a server that failed to report, if any.
+    /// The error from a server that failed to report any slots, if any.
     fault: Option<Fault>,
 }
 
@@ -135,7 +135,11 @@ impl Cluster {
         let mut reports = Reports::default();
         while let Ok(Some((number, reply))) = timeout_at(deadline, requests.next()).await {
             match reply {
-                Ok(report) if report.slots.covered() == 0 => {}
+                Ok(report) if report.slots.covered() == 0 => {
+                    // This says more about the cluster than another server being unreachable.
+                    reports.fault.take_if(|fault| !fault.permanent);
+                    reports.fault.get_or_insert(self.empty_map_fault(&report));
+                }
                 Ok(report) if number < master_count => {
                     let source = Some(addresses[number].clone());
                     reports.from_masters.push(Report { source, ..report });
@@ -159,6 +163,19 @@ impl Cluster {
         // replace an unresponsive connection.
         requests.finish_in_background();
         reports
+    }
+
+    /// Returns the fault for a report that covers no slots. It is temporary, because the cluster may
+    /// still be being set up.
+    fn empty_map_fault(&self, report: &Report) -> Fault {
+        let why = if report.members.is_empty() {
+            "a node reports that no slots have been assigned: the cluster has not been created yet, \
+             or the node has not joined it"
+        } else {
+            "the cluster reports no address for any master: set `cluster-announce-hostname` or \
+             change `cluster-preferred-endpoint-type`"
+        };
+        Fault::no_reply(&self.name, why)
     }
 }
 
