@@ -157,7 +157,7 @@ impl Builder {
     /// acquiring a lock is capped at a quarter of its TTL.
     ///
     /// If you raise the timeout because of a slow link to a Sentinel deployment,
-    /// [also wait for replicas](crate::guide::failures#a-failover-on-a-slow-link).
+    /// [also wait for replicas](crate::guide::failures#the-old-master-keeps-renewing).
     ///
     /// Opening a connection takes several round trips, so it is allowed 5 seconds even if this
     /// timeout is shorter. A command is also given extra time when the delay is not the server's

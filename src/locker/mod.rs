@@ -232,7 +232,9 @@ impl Locker {
     ///
     /// Sentinels that have been reinstalled from scratch start again with low epochs. A running
     /// locker only follows them if more than half of its sentinels agree, and its current master is
-    /// either unreachable or no longer a master.
+    /// either unreachable or no longer a master. [Behind one
+    /// address](crate::guide::deployments#sentinels-behind-one-address), it also waits until 5
+    /// seconds after the last failover.
     ///
     /// # What happens during a failover
     ///
@@ -245,10 +247,8 @@ impl Locker {
     ///   [`Removed`](crate::LostReason::Removed) or `Stolen`, as soon as the locker learns about
     ///   the new master. Until then, there can be a second holder (see [promise
     ///   P1](crate::guide::promises)). [Fencing tokens](crate::guide::fencing) keep increasing.
-    /// * If a partition separates the old master from its replicas and the sentinels, it keeps
-    ///   granting locks to clients that cannot reach the sentinels either, until the partition
-    ///   heals. If you set `min-replicas-to-write 1` on all servers, it stops doing so after
-    ///   `min-replicas-max-lag`.
+    /// * An old master that is cut off can [keep granting and renewing
+    ///   locks](crate::guide::failures#the-old-master-keeps-renewing).
     ///
     /// [`Builder::wait_for_replicas`] prevents a second holder in the last two cases, under the
     /// assumptions listed in its documentation.

@@ -131,7 +131,7 @@ pub(crate) struct Run {
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse)]
     pub(crate) grace: Duration,
 
-    /// Only treat the lock as held once COUNT replicas have it, so that it survives a failover
+    /// Only treat the lock as held once COUNT replicas have it, to guard against a failover
     #[arg(long, value_name = "COUNT")]
     pub(crate) replicas: Option<u32>,
 
