@@ -1,5 +1,6 @@
 //! The master that a locker uses, and what it has heard about that master's replacement.
 
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,11 @@ pub(super) const TIME_TO_CATCH_UP: Duration = Duration::from_secs(5);
 /// How long a peer's report of a later epoch counts. It repeats that report every second, but it may
 /// die before it has told the other sentinels.
 const REPORT_LIFETIME: Duration = Duration::from_secs(3);
+/// The limits for the pause after a round that has not found an announced master.
+const MIN_ROUND_PAUSE: Duration = Duration::from_millis(10);
+const MAX_ROUND_PAUSE: Duration = Duration::from_millis(250);
+/// How many consecutive rounds through a shared address stand for a majority of the sentinels.
+pub(super) const ROUNDS_FOR_MAJORITY: u32 = 12;
 
 /// A master and the configuration epoch in which it was reported.
 pub(super) struct Master {
@@ -38,9 +44,11 @@ pub(super) struct KnownMaster {
     pub(super) stale_warning: Throttle,
     /// When a sentinel last started a failover of this master.
     pub(super) failover_began: Option<Instant>,
-    /// When a sentinel last announced that this master has been replaced, unless a round has
-    /// [settled](Self::settle_promotion) that.
-    pub(super) promotion_heard: Option<Instant>,
+    /// When a sentinel last announced that this master has been replaced.
+    announced_at: Option<Instant>,
+    /// Whether that announcement still stands, because no round has [settled](Self::settle_promotion)
+    /// it.
+    pub(super) is_replaced: bool,
     /// The epoch in which a [peer](super::peer) says that this master was replaced, and when it last
     /// said so.
     expected_epoch: Option<(u64, Instant)>,
@@ -48,6 +56,8 @@ pub(super) struct KnownMaster {
     predecessor: Option<Arc<str>>,
     /// When we switched to this master, if that was because of a failover.
     failed_over_at: Option<Instant>,
+    /// How many rounds have named the predecessor since one last named this master.
+    rounds_for_predecessor: u32,
 }
 
 impl KnownMaster {
@@ -59,10 +69,12 @@ impl KnownMaster {
             fallback: None,
             stale_warning: Throttle::once(),
             failover_began: None,
-            promotion_heard: None,
+            announced_at: None,
+            is_replaced: false,
             expected_epoch: None,
             predecessor: None,
             failed_over_at: None,
+            rounds_for_predecessor: 0,
         }
     }
 
@@ -72,14 +84,14 @@ impl KnownMaster {
         let mut next = Self::new(master, round_began);
         if self.is(&next.master) {
             next.failover_began = self.failover_began;
-            next.promotion_heard = self.promotion_heard;
+            next.announced_at = self.announced_at;
+            next.is_replaced = self.is_replaced;
             next.expected_epoch = self.expected_epoch;
             next.predecessor = self.predecessor.clone();
             next.failed_over_at = self.failed_over_at;
         } else {
             next.predecessor = Some(Arc::clone(&self.master.server.name));
-            let is_failover =
-                self.promotion_heard.is_some() || next.master.epoch > self.master.epoch;
+            let is_failover = self.is_replaced || next.master.epoch > self.master.epoch;
             next.failed_over_at = is_failover.then(Instant::now);
         }
         next
@@ -90,11 +102,17 @@ impl KnownMaster {
         self.master.server.name == master.server.name
     }
 
+    /// Records the announcement that this master has been replaced, and returns whether that is news.
+    pub(super) fn on_promotion(&mut self) -> bool {
+        self.announced_at = Some(Instant::now());
+        !mem::replace(&mut self.is_replaced, true)
+    }
+
     pub(super) fn expect_epoch(&mut self, epoch: Option<u64>) {
         self.expected_epoch = epoch.map(|epoch| (epoch, Instant::now()));
     }
 
-    /// Forgets an announced promotion if the round that reported `named` would have found the new
+    /// Dismisses an announced promotion if the round that reported `named` would have found the new
     /// master. A round through a shared address may have reached a sentinel that has not heard the
     /// news.
     pub(super) fn settle_promotion(
@@ -109,13 +127,30 @@ impl KnownMaster {
         {
             return;
         }
-        let wait = if is_shared {
-            TIME_TO_CONFIRM
-        } else {
-            Duration::ZERO
-        };
-        self.promotion_heard
-            .take_if(|heard| *heard + wait <= round_began);
+        // A later epoch shows that the master has been restored since it was replaced.
+        let may_lag = is_shared && named.epoch <= self.master.epoch;
+        if let Some(at) = self.announced_at
+            && at <= round_began
+            && (!may_lag || at.elapsed() >= TIME_TO_CONFIRM)
+        {
+            self.is_replaced = false;
+        }
+    }
+
+    /// Returns the pause before the next round through a shared address, or `None` if we are not
+    /// looking for an announced master. We keep looking for a while after the announcement has been
+    /// settled, in case every round reached a lagging sentinel.
+    pub(super) fn pause_before_next_round(&self) -> Option<Duration> {
+        let age = self.announced_at?.elapsed();
+        let is_looking = self.is_replaced || age < TIME_TO_CATCH_UP;
+        is_looking.then(|| (age / 8).clamp(MIN_ROUND_PAUSE, MAX_ROUND_PAUSE))
+    }
+
+    /// Counts a round through a shared address that named the old master. Returns `true` until
+    /// there have been too many in a row for a minority of the sentinels to explain them.
+    pub(super) fn needs_second_opinion(&mut self) -> bool {
+        self.rounds_for_predecessor = self.rounds_for_predecessor.saturating_add(1);
+        self.rounds_for_predecessor < ROUNDS_FOR_MAJORITY
     }
 
     /// Returns whether a single sentinel that names `master` is merely slow to learn of the failover
@@ -123,7 +158,7 @@ impl KnownMaster {
     pub(super) fn is_lagging(&self, master: &Master, round_began: Instant) -> bool {
         let is_older = match master.epoch {
             Some(_) => master.epoch < self.master.epoch,
-            None => self.is_predecessor(&master.server.name) && self.promotion_heard.is_none(),
+            None => self.is_predecessor(&master.server.name) && !self.is_replaced,
         };
         let is_recent = |at| round_began < at + TIME_TO_CATCH_UP;
         is_older && self.failed_over_at.is_some_and(is_recent)

@@ -70,16 +70,23 @@ async fn listen(sentinels: Arc<Sentinels>) {
     );
 }
 
-/// Runs a round after each hint. Hints that arrive during a round share the next one. Never returns.
+/// Runs a round after each hint, and repeats it while a shared address has not confirmed an
+/// announcement. Hints that arrive during a round share the next one. Never returns.
 async fn query_on_hints(sentinels: &Arc<Sentinels>) {
+    let mut was_answered = false;
     loop {
-        sentinels.hint.notified().await;
+        let hint = sentinels.hint.notified();
+        match sentinels.pause_before_next_round().filter(|_| was_answered) {
+            Some(pause) => _ = timeout(pause, hint).await,
+            None => hint.await,
+        }
         let this = Arc::clone(sentinels);
         let deadline = Instant::now() + this.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT);
         let round = tokio::spawn(async move { this.query_master(deadline).await });
         // A slow round continues in the background, so that it does not delay the next hint. Errors
         // can be ignored, because the next connection attempt runs another round.
-        let _ = timeout(sentinels.command_timeout, round).await;
+        let outcome = timeout(sentinels.command_timeout, round).await;
+        was_answered = matches!(outcome, Ok(Ok(Ok(_))));
     }
 }
 

@@ -80,9 +80,6 @@ const WAIT_FOR_OTHER_SENTINELS: Duration = Duration::from_millis(50);
 /// which is within a second, so a failover that has not announced a new master by this time has
 /// probably failed.
 const MAX_FAILOVER: Duration = Duration::from_secs(2);
-/// The limits for the pause after a round that has not found an announced master.
-const MIN_ROUND_PAUSE: Duration = Duration::from_millis(10);
-const MAX_ROUND_PAUSE: Duration = Duration::from_millis(250);
 
 /// The sentinels and the master they most recently reported.
 pub(crate) struct Sentinels {
@@ -143,7 +140,7 @@ impl Sentinels {
         let known = self.known.lock();
         let fresh = known
             .as_ref()
-            .filter(|known| known.promotion_heard.is_none())
+            .filter(|known| !known.is_replaced)
             .filter(|known| known.round_ended.elapsed() < ROUND_REUSE_WINDOW);
         fresh.map(|known| known.master.server.clone())
     }
@@ -166,11 +163,6 @@ impl Sentinels {
         if late.outstanding() > 0 {
             tokio::spawn(Arc::clone(self).read_late_replies(began, reply.address.epoch, late));
         }
-        if let Some(pause) = self.pause_before_next_round() {
-            // Also delay the caller, which would discard its connection and immediately ask again.
-            sleep(pause).await;
-            self.hint.notify_one();
-        }
         Ok(FoundServer {
             dns_delay: reply.dns_delay,
             ..server
@@ -179,8 +171,7 @@ impl Sentinels {
 
     /// Returns `None` unless another round could reach a sentinel that knows an announced master.
     fn pause_before_next_round(&self) -> Option<Duration> {
-        let heard = self.known.lock().as_ref()?.promotion_heard?;
-        let pause = (heard.elapsed() / 8).clamp(MIN_ROUND_PAUSE, MAX_ROUND_PAUSE);
+        let pause = self.known.lock().as_ref()?.pause_before_next_round()?;
         self.may_share_address().then_some(pause)
     }
 
@@ -224,10 +215,17 @@ impl Sentinels {
             return current.keep(None);
         }
         current.settle_promotion(&master, round_began, is_shared);
-        // Peers only outvote a return to the old master. Any other one may come from new sentinels
-        // that the address has moved to.
-        let is_outvoted = current.is_predecessor(&server.name) && self.search.hears_several();
-        let is_majority = named.votes > self.all.len() / 2 && !is_outvoted;
+        let mut is_majority = named.votes > self.all.len() / 2;
+        // One reply must not send us back to the old master. Any other master may come from new
+        // sentinels that the address has moved to, which our peers must not outvote.
+        if is_shared && current.is_predecessor(&server.name) && master.epoch < current.master.epoch
+        {
+            is_majority = !self.search.hears_several();
+            if is_majority && current.needs_second_opinion() {
+                is_majority = false;
+                self.hint.notify_one();
+            }
+        }
         let is_same_server = current.is(&master);
         // Reinstalled sentinels report the same master with a lower epoch.
         if master.epoch < current.master.epoch && !(is_majority && is_same_server) {
@@ -261,8 +259,7 @@ impl Sentinels {
             .as_mut()
             .filter(|known| *known.master.server.name == *old);
         // Every sentinel announces it, and abandoning again would restart the connection attempts.
-        let is_news =
-            replaced.is_some_and(|known| known.promotion_heard.replace(Instant::now()).is_none());
+        let is_news = replaced.is_some_and(KnownMaster::on_promotion);
         drop(known);
         self.hint.notify_one();
         if is_news {
@@ -410,10 +407,17 @@ impl Endpoint for Arc<Sentinels> {
     /// Queries the sentinels, unless a round has just finished.
     fn find(&self, deadline: Instant) -> BackendFuture<'_, Option<FoundServer>> {
         Box::pin(async move {
-            match self.recently_reported() {
-                Some(server) => Ok(Some(server)),
-                None => self.query_master(deadline).await.map(Some),
+            if let Some(server) = self.recently_reported() {
+                return Ok(Some(server));
             }
+            let server = self.query_master(deadline).await?;
+            if !self.is_current(&server.name)
+                && let Some(pause) = self.pause_before_next_round()
+            {
+                // The caller would discard its connection and immediately ask again.
+                sleep(pause).await;
+            }
+            Ok(Some(server))
         })
     }
 
@@ -445,9 +449,10 @@ impl Endpoint for Arc<Sentinels> {
     }
 
     fn is_current(&self, server: &str) -> bool {
-        self.known.lock().as_ref().is_some_and(|known| {
-            *known.master.server.name == *server && known.promotion_heard.is_none()
-        })
+        self.known
+            .lock()
+            .as_ref()
+            .is_some_and(|known| *known.master.server.name == *server && !known.is_replaced)
     }
 
     fn current_server(&self) -> Option<Arc<str>> {

@@ -177,7 +177,7 @@ fn tolerate_disagreement(sentinels: &Sentinels, agreed: &Master, named: &Master)
         return known.is_lagging(named, Instant::now());
     }
     known.expect_epoch(named.epoch);
-    let is_news = known.promotion_heard.is_none();
+    let is_news = !known.is_replaced;
     drop(guard);
     if is_news {
         sentinels.on_promotion(&agreed.server.name);

@@ -61,8 +61,10 @@ pub(super) async fn run(sentinels: &Arc<Sentinels>) {
         peers.retain(|peer| peer.status() != Status::Ended);
         let counts: Vec<_> = peers.iter().filter_map(Peer::sentinels_up).collect();
         let (heard, up) = (counts.len(), counts.into_iter().max());
-        search.prompt_peers.store(heard, Ordering::Relaxed);
-        pace.observe(heard, up);
+        if search.prompt_peers.swap(heard, Ordering::Relaxed) > heard {
+            pace.restart();
+        }
+        pace.observe(peers.len(), up);
         let is_complete = up.is_some_and(|up| heard >= up);
         if is_complete {
             // The late ones have been replaced, or the others consider them down.
@@ -115,8 +117,8 @@ struct Pace {
     next_attempt: Instant,
     backoff: Backoff,
     changed_at: Option<Instant>,
-    /// The number of prompt peers.
-    heard: usize,
+    /// The number of peers, including late ones. A slow reply is no sign of a new sentinel.
+    peers: usize,
     /// How many sentinels were last reported to be up, or `None` if we have never had a peer.
     up: Option<usize>,
 }
@@ -127,17 +129,17 @@ impl Pace {
             next_attempt: Instant::now(),
             backoff: Backoff::new(MIN_PAUSE, MAX_PAUSE),
             changed_at: None,
-            heard: 0,
+            peers: 0,
             up: None,
         }
     }
 
-    fn observe(&mut self, heard: usize, up: Option<usize>) {
+    fn observe(&mut self, peers: usize, up: Option<usize>) {
         let up = up.or(self.up);
-        if (heard, up) != (self.heard, self.up) {
+        if (peers, up) != (self.peers, self.up) {
             // Finding the first sentinel is no sign that the address leads to any other.
             self.changed_at = self.up.map(|_| Instant::now());
-            (self.heard, self.up) = (heard, up);
+            (self.peers, self.up) = (peers, up);
             self.restart();
         }
     }
@@ -164,11 +166,11 @@ mod tests {
     use super::*;
 
     /// Counts the attempts in the next `seconds`, while the numbers of sentinels stay as given.
-    async fn attempts(pace: &mut Pace, heard: usize, up: usize, seconds: u64) -> usize {
+    async fn attempts(pace: &mut Pace, peers: usize, up: usize, seconds: u64) -> usize {
         let end = Instant::now() + Duration::from_secs(seconds);
         let mut count = 0;
         loop {
-            pace.observe(heard, Some(up));
+            pace.observe(peers, Some(up));
             sleep_until(pace.next_attempt.min(end)).await;
             if Instant::now() >= end {
                 return count;
@@ -191,11 +193,11 @@ mod tests {
         fastrand::seed(1);
         let mut pace = Pace::new();
         pace.observe(1, Some(3));
-        for (heard, up) in [(2, 3), (2, 4), (1, 4)] {
-            assert!(attempts(&mut pace, heard, up, 1).await >= 10);
-            assert!((200..300).contains(&attempts(&mut pace, heard, up, 119).await));
-            assert!(attempts(&mut pace, heard, up, 60).await < 16);
-            assert!((15..26).contains(&attempts(&mut pace, heard, up, 600).await));
+        for (peers, up) in [(2, 3), (2, 4), (1, 4)] {
+            assert!(attempts(&mut pace, peers, up, 1).await >= 10);
+            assert!((200..300).contains(&attempts(&mut pace, peers, up, 119).await));
+            assert!(attempts(&mut pace, peers, up, 60).await < 16);
+            assert!((15..26).contains(&attempts(&mut pace, peers, up, 600).await));
         }
     }
 }

@@ -6,7 +6,9 @@ use redis::{ConnectionAddr, IntoConnectionInfo};
 
 use super::*;
 use crate::backend::Grant;
-use crate::backend::redis::sentinel::known::{TIME_TO_CATCH_UP, TIME_TO_CONFIRM};
+use crate::backend::redis::sentinel::known::{
+    ROUNDS_FOR_MAJORITY, TIME_TO_CATCH_UP, TIME_TO_CONFIRM,
+};
 use crate::config::tls::{Certificates, Tls};
 use crate::util::dns::Resolver;
 
@@ -157,7 +159,36 @@ async fn p1_behind_one_address_rounds_are_repeated_before_an_announcement_counts
     sleep(TIME_TO_CONFIRM / 2).await;
     round(&sentinels, 1, Some(0));
     assert!(sentinels.is_current(&server(1)));
+    assert!(sentinels.pause_before_next_round().is_some());
+    sleep(TIME_TO_CATCH_UP).await;
     assert_eq!(sentinels.pause_before_next_round(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn p13_one_round_settles_a_late_announcement_if_it_is_slow_or_shows_a_failback() {
+    for (duration, epoch) in [(TIME_TO_CONFIRM, 0), (Duration::ZERO, 2)] {
+        let sentinels = behind_one_address(Some(0));
+        sentinels.on_promotion(&server(1));
+        let (began, mut reply) = (Instant::now(), reported(1));
+        reply.address.epoch = Some(epoch);
+        sleep(duration).await;
+        sentinels.update(began, &reply);
+        assert!(sentinels.is_current(&server(1)), "{duration:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn p1_the_old_master_is_no_fallback_while_some_rounds_name_the_new_one() {
+    let sentinels = behind_one_address(Some(0));
+    for _ in 0..3 {
+        round(&sentinels, 2, Some(1));
+        sleep(TIME_TO_CATCH_UP).await;
+        for _ in 1..ROUNDS_FOR_MAJORITY {
+            round(&sentinels, 1, Some(0));
+            sentinels.on_unavailable(&server(2));
+            assert!(sentinels.is_current(&server(2)));
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -168,7 +199,9 @@ async fn p1_a_lagging_sentinel_does_not_undo_a_failover_but_reinstalled_ones_do(
         round(&sentinels, 2, new);
         for expected in [2, 1] {
             sleep(TIME_TO_CATCH_UP / 2).await;
-            round(&sentinels, 1, old);
+            for _ in 0..ROUNDS_FOR_MAJORITY {
+                round(&sentinels, 1, old);
+            }
             sentinels.on_unavailable(&server(2));
             assert!(sentinels.is_current(&server(expected)), "{old:?}");
         }
