@@ -36,6 +36,7 @@ async fn lock_each(locker: &Locker, keys: &[String]) {
 }
 
 /// Repeats `round` until it has run several times in a row without opening a connection.
+#[expect(clippy::future_not_send, reason = "the tests never spawn it")]
 async fn until_settled(mut connections: impl FnMut() -> usize, round: impl AsyncFn()) {
     in_time("the locker stops opening connections", async {
         let mut quiet_rounds = 0;
