@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 
 use redlease::{Error, Holder, Holders, Holds, Lock, Locker};
+use tokio::task::JoinSet;
 
 use crate::command_line::arguments::{List, Release, Status};
 use crate::connecting::redis_options::Client;
@@ -101,27 +102,20 @@ impl Release {
         let foreign = found.holders.iter().find(|it| !is_releasable_by_owner(it));
         self.check_may_delete(foreign)?;
 
-        let mut verdicts = Vec::new();
-        if foreign.is_some() {
-            verdicts.push(lock.force_release().await);
-        } else {
-            // A server that did not answer may hold application data, so use the script that checks
-            // and deletes in one step. The majority's owner goes last, because its release can
-            // pass the lock to one of the others.
-            for owner in survey.owners() {
-                verdicts.push(lock.force_release_owner(owner).await);
-            }
-        }
+        let verdict = match foreign {
+            Some(_) => lock.force_release().await,
+            None => release_owners(&lock, &survey).await,
+        };
         let after = survey.recheck().await;
 
-        // A verdict is the majority's, so it can be `false` or an error although keys were deleted.
-        let is_confirmed = verdicts.iter().any(|verdict| matches!(verdict, Ok(true)));
-        let is_released = match verdicts.into_iter().filter_map(Result::err).next_back() {
-            _ if is_confirmed => true,
-            Some(error) if after.remaining > 0 => return Err(explain(error)),
-            Some(_) => true,
-            // Several owners can block the lock together, without any of them having a majority.
-            None => survey.is_taken() && !survey.is_agreed(),
+        // A verdict is the majority's. If no holder had one, it can be `false` or an error although
+        // keys were deleted.
+        let is_confirmed = matches!(verdict, Ok(true));
+        let is_split = survey.majority_holder().is_none();
+        let is_released = match verdict {
+            Ok(was_held) => was_held || (is_split && survey.is_taken()),
+            Err(_) if is_split && after.remaining == 0 => true,
+            Err(error) => return Err(explain(error)),
         };
         if after.remaining > 0 {
             print_diagnostic(format_args!(
@@ -138,7 +132,7 @@ impl Release {
         }
         if is_released {
             self.print_released(&found)
-        } else if has_passed_on && survey.is_taken() {
+        } else if has_passed_on {
             print("not held by that owner")
         } else {
             print("was free")
@@ -186,6 +180,32 @@ async fn find(locker: &Locker, key: &str) -> (Lock, Result<Holders, Error>) {
         }
     }
     (mutex, holders)
+}
+
+/// Releases each owner that `survey` found, even after an error. Returns whether the quorum confirmed
+/// any of the releases. The owner with a majority goes last, and only its error counts.
+///
+/// A server that did not answer may hold application data, so this uses the script that checks and
+/// deletes in one step.
+async fn release_owners(lock: &Lock, survey: &Survey) -> Result<bool, Error> {
+    let last = survey.majority_holder().and_then(|it| it.owner.as_deref());
+    // One of these owners may be a waiter with a single vote. If we released them one at a time, it
+    // could win the lock in between, and then lose it to us.
+    let mut releases = JoinSet::new();
+    for owner in survey.owners().into_iter().filter(|&it| Some(it) != last) {
+        let (lock, owner) = (lock.clone(), owner.to_owned());
+        releases.spawn(async move { lock.force_release_owner(&owner).await });
+    }
+    let verdicts = releases.join_all().await;
+    let is_confirmed = verdicts.iter().any(|it| matches!(it, Ok(true)));
+    match last {
+        Some(owner) => Ok(lock.force_release_owner(owner).await? || is_confirmed),
+        None if is_confirmed => Ok(true),
+        None => verdicts
+            .into_iter()
+            .find(Result::is_err)
+            .unwrap_or(Ok(false)),
+    }
 }
 
 /// Returns whether `force_release_owner` can release this holder of a mutex. The library also finds

@@ -3,6 +3,7 @@
 //! The quorum's own answer is not enough, because it hides what a minority holds. That can be
 //! application data, or a key that blocks every acquire while another server is down.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use redlease::{Error, Holder, Holders, Lock};
@@ -94,13 +95,14 @@ impl Survey {
         all
     }
 
-    /// Returns each owner once, starting with the one that has the fewest keys.
-    pub(crate) fn owners(&self) -> Vec<&str> {
-        let all = || self.keys().filter_map(|holder| holder.owner.as_deref());
-        let mut owners: Vec<_> = all().collect();
-        owners.sort_by_key(|&owner| (all().filter(|&other| other == owner).count(), owner));
-        owners.dedup();
-        owners
+    pub(crate) fn owners(&self) -> BTreeSet<&str> {
+        self.keys().filter_map(|it| it.owner.as_deref()).collect()
+    }
+
+    /// Returns the holder whose value is on a majority of the servers.
+    pub(crate) fn majority_holder(&self) -> Option<&Holder> {
+        let count = |holder: &Holder| self.keys().filter(|it| it.value == holder.value).count();
+        self.keys().find(|holder| count(holder) >= self.majority)
     }
 
     /// Returns whether a majority has the key, whatever its values.
@@ -109,11 +111,9 @@ impl Survey {
     }
 
     /// Returns whether a majority has the same value, or has no key.
-    pub(crate) fn is_agreed(&self) -> bool {
-        let answers = self.answers.iter();
-        let values = answers.map(|(_, holder)| holder.as_ref().map(|holder| &holder.value));
-        let count = |value| values.clone().filter(|other| *other == value).count();
-        values.clone().any(|value| count(value) >= self.majority)
+    fn is_agreed(&self) -> bool {
+        let without_key = self.answers.len() - self.keys().count();
+        without_key >= self.majority || self.majority_holder().is_some()
     }
 
     /// Waits briefly for the values that the survey found to disappear.

@@ -192,6 +192,26 @@ fn a_release_that_fails_on_a_majority_is_an_error() {
 }
 
 #[test]
+fn a_failed_release_is_an_error_even_if_the_lock_has_changed_hands() {
+    static SERVERS: Mutex<Vec<redis::Connection>> = Mutex::new(Vec::new());
+    let quorum = Quorum::start();
+    quorum.grant(&["web-1"; 3]);
+    for (server, link) in quorum.servers.0.iter().zip(&quorum.links) {
+        SERVERS.lock().unwrap().push(server.client());
+        link.set_filter(|request| {
+            let refusal = refuse_releases(request)?;
+            for mut server in SERVERS.lock().unwrap().drain(..) {
+                redis::Cmd::set("job", format!("{UUID}:web-2"))
+                    .exec(&mut server)
+                    .unwrap();
+            }
+            Some(refusal)
+        });
+    }
+    check(&quorum.release(""), 69, "2 are needed");
+}
+
+#[test]
 fn a_value_that_arrives_after_the_check_is_left_alone() {
     static WRITES: Mutex<Vec<(redis::Connection, String)>> = Mutex::new(Vec::new());
     let next = format!("{UUID}:web-2");
