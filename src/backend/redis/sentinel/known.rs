@@ -127,14 +127,18 @@ impl KnownMaster {
         {
             return;
         }
-        // A later epoch shows that the master has been restored since it was replaced.
-        let may_lag = is_shared && named.epoch <= self.master.epoch;
-        if let Some(at) = self.announced_at
-            && at <= round_began
-            && (!may_lag || at.elapsed() >= TIME_TO_CONFIRM)
-        {
-            self.is_replaced = false;
-        }
+        let Some(announced_at) = self.announced_at else {
+            return;
+        };
+        let is_later = announced_at <= round_began;
+        let is_settled = if is_shared {
+            // A later epoch shows that the master has been restored since it was replaced.
+            named.epoch > self.master.epoch
+                || (is_later && announced_at.elapsed() >= TIME_TO_CONFIRM)
+        } else {
+            is_later
+        };
+        self.is_replaced &= !is_settled;
     }
 
     /// Returns the pause before the next round through a shared address, or `None` if we are not
