@@ -21,7 +21,7 @@ pub(super) const TIME_TO_CATCH_UP: Duration = Duration::from_secs(5);
 const REPORT_LIFETIME: Duration = Duration::from_secs(3);
 /// The limits for the pause after a round that has not found an announced master.
 const MIN_ROUND_PAUSE: Duration = Duration::from_millis(10);
-const MAX_ROUND_PAUSE: Duration = Duration::from_millis(250);
+const MAX_ROUND_PAUSE: Duration = Duration::from_secs(1);
 /// How many consecutive rounds through a shared address stand for a majority of the sentinels.
 pub(super) const ROUNDS_FOR_MAJORITY: u32 = 12;
 
@@ -151,7 +151,8 @@ impl KnownMaster {
     }
 
     /// Counts a round through a shared address that named the old master. Returns `true` until
-    /// there have been too many in a row for a minority of the sentinels to explain them.
+    /// there have been too many in a row for a minority of the sentinels to explain them, assuming
+    /// that the address picks one at random.
     pub(super) fn needs_second_opinion(&mut self) -> bool {
         self.rounds_for_predecessor = self.rounds_for_predecessor.saturating_add(1);
         self.rounds_for_predecessor < ROUNDS_FOR_MAJORITY

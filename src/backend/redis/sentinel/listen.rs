@@ -73,10 +73,9 @@ async fn listen(sentinels: Arc<Sentinels>) {
 /// Runs a round after each hint, and repeats it while a shared address has not confirmed an
 /// announcement. Hints that arrive during a round share the next one. Never returns.
 async fn query_on_hints(sentinels: &Arc<Sentinels>) {
-    let mut was_answered = false;
     loop {
         let hint = sentinels.hint.notified();
-        match sentinels.pause_before_next_round().filter(|_| was_answered) {
+        match sentinels.pause_before_next_round() {
             Some(pause) => _ = timeout(pause, hint).await,
             None => hint.await,
         }
@@ -85,8 +84,7 @@ async fn query_on_hints(sentinels: &Arc<Sentinels>) {
         let round = tokio::spawn(async move { this.query_master(deadline).await });
         // A slow round continues in the background, so that it does not delay the next hint. Errors
         // can be ignored, because the next connection attempt runs another round.
-        let outcome = timeout(sentinels.command_timeout, round).await;
-        was_answered = matches!(outcome, Ok(Ok(Ok(_))));
+        let _ = timeout(sentinels.command_timeout, round).await;
     }
 }
 

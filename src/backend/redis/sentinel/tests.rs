@@ -166,12 +166,16 @@ async fn p1_behind_one_address_rounds_are_repeated_before_an_announcement_counts
 
 #[tokio::test(start_paused = true)]
 async fn p13_one_round_settles_a_late_announcement_if_it_is_slow_or_shows_a_failback() {
-    for (duration, epoch) in [(TIME_TO_CONFIRM, 0), (Duration::ZERO, 2)] {
+    for (duration, epoch) in [(TIME_TO_CONFIRM, 0), (TIME_TO_CONFIRM / 10, 2)] {
         let sentinels = behind_one_address(Some(0));
         sentinels.on_promotion(&server(1));
         let (began, mut reply) = (Instant::now(), reported(1));
         reply.address.epoch = Some(epoch);
         sleep(duration).await;
+        if epoch > 0 {
+            // A second subscription to the same sentinel repeats the announcement.
+            sentinels.on_promotion(&server(1));
+        }
         sentinels.update(began, &reply);
         assert!(sentinels.is_current(&server(1)), "{duration:?}");
     }
