@@ -124,19 +124,20 @@ impl Release {
             ));
         }
         let has_passed_on = !is_confirmed && !after.newcomers.holders.is_empty();
+        if is_released {
+            self.print_released(&found)?;
+        } else if has_passed_on {
+            print("not held by that owner")?;
+        } else {
+            print("was free")?;
+        }
         if has_passed_on {
             print_diagnostic(format_args!(
                 "lock {key:?}: the lock was left to its new owner, and is now {}",
                 in_one_line(&after.newcomers)
             ));
         }
-        if is_released {
-            self.print_released(&found)
-        } else if has_passed_on {
-            print("not held by that owner")
-        } else {
-            print("was free")
-        }
+        Ok(())
     }
 
     fn print_released(&self, holders: &Holders) -> Result<(), Failure> {
