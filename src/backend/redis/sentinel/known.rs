@@ -91,7 +91,10 @@ impl KnownMaster {
             next.failed_over_at = self.failed_over_at;
         } else {
             next.predecessor = Some(Arc::clone(&self.master.server.name));
-            let is_failover = self.is_replaced || next.master.epoch > self.master.epoch;
+            // The announcement counts even if it has been settled, because the switch may be slow.
+            let is_recent = |at| round_began < at + TIME_TO_CATCH_UP;
+            let is_announced = self.announced_at.is_some_and(is_recent);
+            let is_failover = is_announced || next.master.epoch > self.master.epoch;
             next.failed_over_at = is_failover.then(Instant::now);
         }
         next

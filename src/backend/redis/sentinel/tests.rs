@@ -213,6 +213,32 @@ async fn p1_a_lagging_sentinel_does_not_undo_a_failover_but_reinstalled_ones_do(
 }
 
 #[tokio::test(start_paused = true)]
+async fn p1_without_epochs_a_lagging_sentinel_does_not_undo_a_slow_switch() {
+    for duration in [Duration::ZERO, TIME_TO_CATCH_UP] {
+        let sentinels = behind_one_address(None);
+        sentinels.on_promotion(&server(1));
+        sleep(TIME_TO_CONFIRM).await;
+        round(&sentinels, 1, None);
+        let began = Instant::now();
+        sleep(duration).await;
+        sentinels.update(began, &reported(2));
+        round(&sentinels, 1, None);
+        assert!(sentinels.is_current(&server(2)), "{duration:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn p1_without_epochs_an_old_announcement_does_not_make_a_wrong_reply_stick() {
+    let sentinels = behind_one_address(None);
+    sentinels.on_promotion(&server(1));
+    sleep(TIME_TO_CATCH_UP).await;
+    for port in [1, 2, 1] {
+        round(&sentinels, port, None);
+    }
+    assert!(sentinels.is_current(&server(1)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_announced_failback_is_followed_immediately() {
     for epochs in [[Some(0), Some(1), Some(2)], [None; 3]] {
         let sentinels = behind_one_address(epochs[0]);
