@@ -3,6 +3,7 @@
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 
 use std::env;
+use std::slice;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -14,6 +15,7 @@ use crate::common::child::child_process;
 use crate::common::stores::{without_failovers, without_node_failures};
 use crate::common::waiters::until_renewed;
 use crate::sentinel::manual_failover::until_listening;
+use crate::sentinel::shared_address::until_found;
 
 const CASE: &str = "REDLEASE_SLOW_DNS_CASE";
 const LOOKUP: Duration = Duration::from_secs(5);
@@ -42,6 +44,12 @@ fn p13_a_lease_with_the_default_ttl_survives_a_closed_connection() {
 #[ignore = "extended: needs a prompt machine"]
 fn p1_a_locker_follows_a_sentinel_failover() {
     run_with_slow_dns("sentinel");
+}
+
+#[test]
+#[ignore = "extended: needs a prompt machine"]
+fn p1_a_locker_follows_a_sentinel_failover_behind_one_address() {
+    run_with_slow_dns("one address");
 }
 
 #[test]
@@ -74,6 +82,7 @@ async fn child() {
         }
         Ok("reconnect") => reconnect().await,
         Ok("sentinel") => sentinel_failover().await,
+        Ok("one address") => failover_behind_one_address().await,
         Ok("cluster") => cluster_failover().await,
         Ok(other) => panic!("unknown case {other}"),
         Err(_) => {}
@@ -149,12 +158,31 @@ async fn sentinel_failover() {
     );
     let lockers = lockers.unwrap().into();
     until_listening(&set.sentinels[0], 2).await;
-    let failover = async {
-        set.replicated().await;
-        set.failover(0).await;
-        Locker::sentinel(set.urls(), MASTER).await.unwrap()
-    };
-    assert_exclusion(lockers, failover).await;
+    assert_exclusion(lockers, rival_after_failover(&set)).await;
+}
+
+async fn failover_behind_one_address() {
+    let set = Sentinels::with(&without_failovers());
+    let address = Proxy::in_front_of(set.sentinels[2].port);
+    let url = format!("redis+sentinel://localhost:{}/{MASTER}", address.port());
+    let lockers = tokio::try_join!(
+        Locker::connect(url),
+        with_announced_names().sentinel([address.url()], MASTER),
+    );
+    let lockers = lockers.unwrap().into();
+    // Each connection takes a lookup, so finding the sentinels by chance could take minutes.
+    for sentinel in set.sentinels.iter().rev() {
+        address.redirect_to(sentinel.port);
+        until_found(slice::from_ref(sentinel), 2).await;
+    }
+    address.balance(set.sentinels.iter().map(|sentinel| sentinel.port));
+    assert_exclusion(lockers, rival_after_failover(&set)).await;
+}
+
+async fn rival_after_failover(set: &Sentinels) -> Locker {
+    set.replicated().await;
+    set.failover(0).await;
+    Locker::sentinel(set.urls(), MASTER).await.unwrap()
 }
 
 async fn cluster_failover() {
