@@ -211,12 +211,37 @@ async fn p1_the_search_ignores_a_sentinel_of_another_deployment() {
     let other_master = Server::start();
     let other = sentinel_of(&other_master, 9);
     let (locker, address) = connect(builder(), &set.sentinels[..2]).await;
-    // Wait for the rounds that follow the subscriptions, because rounds trust the address.
+    // Wait for the round that follows the ordinary subscription, because rounds trust the address.
     until_connections(&address, 15).await;
     address.redirect_to(other.port);
     until_connections(&address, 3).await;
+
+    // If finding the last sentinel caused a round, that round would reach the other deployment.
+    address.balance([set.sentinels[2].port, other.port]);
+    until_found(&set.sentinels, 1).await;
+    until_quiet(&address).await;
     assert!(subscriptions(&other).is_empty());
     assert!(locks_on(&locker, &set.servers[0]).await);
+}
+
+#[tokio::test]
+async fn p1_a_failover_that_is_announced_just_before_a_subscription_is_followed() {
+    let (old, new) = (isolating_master(), isolating_master());
+    let [lagging, leader] = [(); 2].map(|()| sentinel_of(&old, 0));
+    let (locker, address) = connect(builder(), slice::from_ref(&lagging)).await;
+    until_quiet(&address).await;
+    let slow = Proxy::in_front_of(leader.port);
+    slow.set(Mode::Delay(SECOND / 4), Mode::Delay(SECOND / 4));
+    address.redirect_to(slow.port());
+    // This adds a sentinel to the count, so the search resumes.
+    announce(&lagging, &old, 0);
+    eventually("the search has checked the leader's master", || {
+        let clients: String = leader.command(&["CLIENT", "LIST"]);
+        clients.contains(" cmd=sentinel")
+    })
+    .await;
+    announce(&leader, &new, 1);
+    eventually("the locker has switched", || uses_master(&locker, &new)).await;
 }
 
 #[tokio::test]

@@ -115,6 +115,9 @@ impl Candidate {
 
     /// Queries the sentinel regularly and after each push, and updates `status`. `agreed` is the last
     /// master that it named while we were using that master.
+    ///
+    /// The first query starts a round if a failover was announced just before we subscribed. We do not
+    /// start one otherwise, because each round may reach another deployment's sentinel.
     async fn monitor(self, mut agreed: Master, status: Arc<Mutex<Status>>) {
         let sentinels = &self.sentinels;
         let set_status = |new| {

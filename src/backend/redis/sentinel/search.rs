@@ -98,11 +98,9 @@ async fn add_peer(sentinels: &Arc<Sentinels>, peers: &mut Vec<Peer>) -> Result<(
             peers.push(new);
         }
         // No sentinel has confirmed our master, so we may be the ones who are out of date.
-        None if peers.is_empty() => {}
-        None => return Ok(()),
+        None if peers.is_empty() => sentinels.hint.notify_one(),
+        None => {}
     }
-    // A failover may have been announced before we subscribed, so run a round now.
-    sentinels.hint.notify_one();
     Ok(())
 }
 
