@@ -15,23 +15,13 @@ use std::slice;
 
 use super::majority::{majority_deadline, nth_smallest_ttl};
 use super::*;
+use crate::backend::tests::NoopListener;
 use crate::backend::tests::faulty::{Faulty, InjectedFault};
-use crate::backend::{Grant, PushListener};
 use crate::error::LostReason;
 use crate::util::clock::{Clock, Moment};
 
 const TTL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Ignores all notifications.
-#[derive(Debug)]
-struct NoopListener;
-
-impl PushListener for NoopListener {
-    fn changed(&self, _key: &str) {}
-    fn pushes_missed(&self, _connection: Option<u64>) {}
-    fn granted(&self, _grant: Grant) {}
-}
 
 struct Fixture {
     stores: Vec<Arc<Faulty>>,

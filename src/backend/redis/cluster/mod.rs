@@ -390,20 +390,8 @@ mod tests {
     use redis::IntoConnectionInfo;
 
     use super::*;
-    use crate::backend::Grant;
-    use crate::config::tls::{Certificates, Tls};
+    use crate::backend::tests::NoopListener;
     use crate::util::dns::Resolver;
-
-    #[derive(Debug)]
-    struct NoListener;
-
-    impl PushListener for NoListener {
-        fn changed(&self, _key: &str) {}
-
-        fn pushes_missed(&self, _connection: Option<u64>) {}
-
-        fn granted(&self, _grant: Grant) {}
-    }
 
     /// A user-provided waker that panics.
     struct Panicking;
@@ -417,16 +405,8 @@ mod tests {
     #[test]
     fn p13_a_panicking_waker_does_not_fail_a_redirected_request() {
         let seed = "redis://127.0.0.1/".into_connection_info().unwrap();
-        let options = ConnectOptions {
-            command_timeout: Duration::from_secs(1),
-            credentials: None,
-            tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
-            address_map: None,
-            resolver: Resolver::default(),
-            restart_grace: None,
-            required_replicas: None,
-        };
-        let cluster = Cluster::new(vec![seed], Arc::new(NoListener), options);
+        let options = ConnectOptions::for_tests(Duration::from_secs(1), Resolver::default());
+        let cluster = Cluster::new(vec![seed], Arc::new(NoopListener), options);
         let mut changes = cluster.changes();
         let mut change = pin!(changes.changed());
         let waker = Waker::from(Arc::new(Panicking));

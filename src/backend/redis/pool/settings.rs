@@ -31,6 +31,21 @@ pub(crate) struct ConnectOptions {
 }
 
 impl ConnectOptions {
+    #[cfg(test)]
+    pub(crate) fn for_tests(command_timeout: Duration, resolver: Resolver) -> Self {
+        use crate::config::tls::Certificates;
+
+        Self {
+            command_timeout,
+            credentials: None,
+            tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
+            address_map: None,
+            resolver,
+            restart_grace: None,
+            required_replicas: None,
+        }
+    }
+
     /// Returns a copy of the given settings with the current credentials.
     pub(super) async fn with_credentials(
         &self,

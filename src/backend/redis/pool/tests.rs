@@ -8,25 +8,13 @@ use tokio::net::TcpListener;
 use tokio::time::{advance, pause, resume, sleep, timeout};
 
 use super::*;
-use crate::backend::Grant;
 use crate::backend::redis::pool::endpoint::FixedEndpoint;
-use crate::config::tls::{Certificates, Tls};
+use crate::backend::tests::NoopListener;
 use crate::util::dns::Resolver;
 
 /// Connecting takes real time, so a slow lookup has to be far longer than that on a busy machine.
 const SLOW: Duration = Duration::from_secs(600);
 const PROMPT: Duration = Duration::ZERO;
-
-#[derive(Debug)]
-struct NoListener;
-
-impl PushListener for NoListener {
-    fn changed(&self, _key: &str) {}
-
-    fn pushes_missed(&self, _connection: Option<u64>) {}
-
-    fn granted(&self, _grant: Grant) {}
-}
 
 /// Starts a server that replies to everything with `PONG`, which is enough to connect with RESP2.
 async fn start_server() -> SocketAddr {
@@ -65,18 +53,15 @@ async fn lookups_after(earlier: &[Duration], now: Duration, time: Duration) -> u
             Ok(vec![address])
         }
     });
-    let options = ConnectOptions {
-        command_timeout: 10 * SLOW,
-        credentials: None,
-        tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
-        address_map: None,
-        resolver,
-        restart_grace: None,
-        required_replicas: None,
-    };
+    let options = ConnectOptions::for_tests(10 * SLOW, resolver);
     let url = format!("redis://a.test:{}/?protocol=resp2", server.port());
     let info = url.into_connection_info().unwrap();
-    let connector = Connector::new(info, Box::new(FixedEndpoint), Arc::new(NoListener), options);
+    let connector = Connector::new(
+        info,
+        Box::new(FixedEndpoint),
+        Arc::new(NoopListener),
+        options,
+    );
     for &delay in earlier {
         state.lock().unwrap().0 = Some(Instant::now() + delay);
         // Use up the extra attempt, so that the attempt with the slow lookup is the one to succeed.

@@ -9,7 +9,6 @@ use crate::backend::Grant;
 use crate::backend::redis::sentinel::known::{
     ROUNDS_FOR_MAJORITY, TIME_TO_CATCH_UP, TIME_TO_CONFIRM,
 };
-use crate::config::tls::{Certificates, Tls};
 use crate::util::dns::Resolver;
 
 /// Counts how many times the leases have to be verified on a new server.
@@ -36,15 +35,7 @@ fn sentinels_at(
 ) -> (Arc<Sentinels>, Arc<Connections>, Arc<ServerChanges>) {
     let parse = |url: &str| Ok(url.into_connection_info().unwrap());
     let deployment = Deployment::new(urls.iter().copied(), "mymaster", parse);
-    let options = ConnectOptions {
-        command_timeout: Duration::from_secs(1),
-        credentials: None,
-        tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
-        address_map: None,
-        resolver,
-        restart_grace: None,
-        required_replicas: None,
-    };
+    let options = ConnectOptions::for_tests(Duration::from_secs(1), resolver);
     let server_changes = Arc::new(ServerChanges::default());
     let listener = Arc::clone(&server_changes) as _;
     let deployment = deployment.unwrap();
