@@ -151,17 +151,16 @@ async fn p1_the_old_master_is_not_used_while_rounds_only_reach_a_lagging_sentine
 #[tokio::test]
 #[ignore = "extended: long real-time wait"]
 async fn p1_a_sentinel_that_never_catches_up_does_not_make_the_old_master_the_fallback() {
-    let mut set = sentinels_without_timeouts();
-    let (locker, address) = connect(builder(), &set.sentinels).await;
-    let new = set.failover(0).await.master;
-    set.cut_off(0);
-    eventually("the locker has switched", || {
-        uses_master(&locker, &set.servers[new])
-    })
-    .await;
-    let stale = sentinel_of(&set.servers[0], 0);
+    let (old, mut new) = (isolating_master(), isolating_master());
+    let [stale, current @ ..] = [(); 3].map(|()| sentinel_of(&old, 0));
+    // This adds a sentinel to the count, so the search looks for two.
+    current.iter().for_each(|it| announce(it, &old, 0));
+    let (locker, address) = connect(builder(), &current).await;
+    until_quiet(&address).await;
+    current.iter().for_each(|it| announce(it, &new, 1));
+    eventually("the locker has switched", || uses_master(&locker, &new)).await;
     address.redirect_to(stale.port);
-    set.servers[new].kill();
+    new.kill();
     let outcome = locker.mutex("k").try_lock_for(8 * SECOND).await;
     assert!(
         matches!(outcome, Err(Error::Unavailable { .. })),
@@ -241,6 +240,19 @@ async fn p1_a_failover_that_is_announced_just_before_a_subscription_is_followed(
     })
     .await;
     announce(&leader, &new, 1);
+    eventually("the locker has switched", || uses_master(&locker, &new)).await;
+}
+
+#[tokio::test]
+async fn p1_a_missed_failover_is_followed_if_the_search_finds_no_sentinel_that_agrees() {
+    let (old, new) = (isolating_master(), isolating_master());
+    let (lagging, leader) = (sentinel_of(&old, 0), sentinel_of(&new, 1));
+    let (locker, address) = connect(builder(), slice::from_ref(&lagging)).await;
+    until_quiet(&address).await;
+    address.redirect_to(leader.port);
+    // The ordinary subscription stays open, because replacing it would also cause a round.
+    let id = subscriptions(&lagging)[0].replace("id=", "");
+    lagging.command::<()>(&["CLIENT", "KILL", "ID", &id]);
     eventually("the locker has switched", || uses_master(&locker, &new)).await;
 }
 
