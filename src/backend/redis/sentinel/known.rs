@@ -146,10 +146,12 @@ impl KnownMaster {
 
     /// Returns the pause before the next round through a shared address, or `None` if we are not
     /// looking for an announced master. We keep looking for a while after the announcement has been
-    /// settled, in case every round reached a lagging sentinel.
+    /// settled, in case every round reached a lagging sentinel. That needs epochs, because we would
+    /// otherwise follow a sentinel that has missed a failback.
     pub(super) fn pause_before_next_round(&self) -> Option<Duration> {
         let age = self.announced_at?.elapsed();
-        let is_looking = self.is_replaced || age < TIME_TO_CATCH_UP;
+        let is_looking =
+            self.is_replaced || (self.master.epoch.is_some() && age < TIME_TO_CATCH_UP);
         is_looking.then(|| (age / 8).clamp(MIN_ROUND_PAUSE, MAX_ROUND_PAUSE))
     }
 
@@ -161,7 +163,7 @@ impl KnownMaster {
         self.rounds_for_predecessor < ROUNDS_FOR_MAJORITY
     }
 
-    /// Returns whether a single sentinel that names `master` is merely slow to learn of the failover
+    /// Returns whether a single sentinel that names `master` may be slow to learn of the failover
     /// that we have just followed.
     pub(super) fn is_lagging(&self, master: &Master, round_began: Instant) -> bool {
         let is_older = match master.epoch {

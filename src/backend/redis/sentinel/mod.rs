@@ -212,7 +212,14 @@ impl Sentinels {
         }
         let is_shared = self.may_share_address();
         if is_shared && current.is_lagging(&master, round_began) {
-            return current.keep(None);
+            if master.epoch.is_some() {
+                return current.keep(None);
+            }
+            // Without epochs, a failback whose announcement we missed looks the same.
+            if current.needs_second_opinion() {
+                self.hint.notify_one();
+                return current.keep(None);
+            }
         }
         current.settle_promotion(&master, round_began, is_shared);
         let mut is_majority = named.votes > self.all.len() / 2;

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures_util::FutureExt;
 use redis::{ConnectionAddr, IntoConnectionInfo};
 
 use super::*;
@@ -188,19 +189,43 @@ async fn p1_the_old_master_is_no_fallback_while_some_rounds_name_the_new_one() {
 
 #[tokio::test(start_paused = true)]
 async fn p1_a_lagging_sentinel_does_not_undo_a_failover_but_reinstalled_ones_do() {
-    for (old, new) in [(Some(0), Some(1)), (None, None)] {
-        let sentinels = behind_one_address(old);
-        sentinels.on_promotion(&server(1));
-        round(&sentinels, 2, new);
-        for expected in [2, 1] {
-            sleep(TIME_TO_CATCH_UP / 2).await;
-            for _ in 0..ROUNDS_FOR_MAJORITY {
-                round(&sentinels, 1, old);
-            }
-            sentinels.on_unavailable(&server(2));
-            assert!(sentinels.is_current(&server(expected)), "{old:?}");
+    let sentinels = behind_one_address(Some(0));
+    sentinels.on_promotion(&server(1));
+    round(&sentinels, 2, Some(1));
+    for expected in [2, 1] {
+        sleep(TIME_TO_CATCH_UP / 2).await;
+        for _ in 0..ROUNDS_FOR_MAJORITY {
+            round(&sentinels, 1, Some(0));
         }
+        sentinels.on_unavailable(&server(2));
+        assert!(sentinels.is_current(&server(expected)));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn p1_without_epochs_repeated_rounds_tell_a_failback_from_a_lagging_sentinel() {
+    let sentinels = behind_one_address(None);
+    sentinels.on_promotion(&server(1));
+    round(&sentinels, 2, None);
+    for last in [2, 1] {
+        for _ in 1..ROUNDS_FOR_MAJORITY {
+            round(&sentinels, 1, None);
+            assert!(sentinels.is_current(&server(2)));
+            assert!(sentinels.hint.notified().now_or_never().is_some());
+        }
+        round(&sentinels, last, None);
+        assert!(sentinels.is_current(&server(last)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn p1_without_epochs_the_rounds_end_once_an_announcement_counts_as_late() {
+    let sentinels = behind_one_address(None);
+    sentinels.on_promotion(&server(1));
+    assert!(sentinels.pause_before_next_round().is_some());
+    sleep(TIME_TO_CONFIRM).await;
+    round(&sentinels, 1, None);
+    assert_eq!(sentinels.pause_before_next_round(), None);
 }
 
 #[tokio::test(start_paused = true)]
