@@ -305,6 +305,27 @@ async fn a_sentinel_without_resp3_is_only_asked_once() {
 }
 
 #[tokio::test]
+async fn p1_without_epochs_the_rounds_after_a_failback_are_not_repeated() {
+    let (master, other) = (isolating_master(), isolating_master());
+    let sentinel = sentinel_of(&master, 0);
+    let address = Proxy::in_front_of(sentinel.port);
+    address.rewrite_replies("config-epoch", "hidden-field");
+    let locker = builder().sentinel([address.url()], MASTER).await.unwrap();
+    until_listening(&sentinel, 1).await;
+    let before = address.accepted();
+    address.hold();
+    announce(&sentinel, &other, 1);
+    announce(&sentinel, &master, 2);
+    address.pass();
+    eventually("the locker hears the news", || address.accepted() > before).await;
+    until_quiet(&address).await;
+    // Each round could reach a sentinel that has missed the failback, and we would follow it.
+    let rounds = address.accepted() - before;
+    assert!(rounds < 10, "there were {rounds} rounds");
+    assert!(locks_on(&locker, &master).await);
+}
+
+#[tokio::test]
 async fn the_acl_rule_of_earlier_releases_is_only_denied_once() {
     const RULE: &str = "resetchannels -@all &+switch-master &+promoted-slave &+try-failover \
                         +sentinel|get-master-addr-by-name +sentinel|master +subscribe +ping";

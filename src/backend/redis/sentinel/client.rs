@@ -55,7 +55,7 @@ pub(super) struct Sentinel {
     pub(super) health: ServerHealth,
     /// Whether subscribing has failed since the last query.
     has_failed_subscription: AtomicBool,
-    /// Set once a reply suggests that this is not the master's only sentinel.
+    /// Set once a reply with an epoch suggests that this is not the master's only sentinel.
     pub(super) has_peers: SetOnce<()>,
 }
 
@@ -308,7 +308,7 @@ impl Sentinel {
         let epoch = number("config-epoch");
         // A sentinel that has just started has not met the others yet, but its quorum implies them.
         let is_alone = number("num-other-sentinels") == Some(0) && number("quorum") == Some(1);
-        if !is_alone {
+        if epoch.is_some() && !is_alone {
             let _ = self.has_peers.set(());
         }
         let step = state.get("failover-state").map(String::as_str);

@@ -91,10 +91,7 @@ impl KnownMaster {
             next.failed_over_at = self.failed_over_at;
         } else {
             next.predecessor = Some(Arc::clone(&self.master.server.name));
-            // The announcement counts even if it has been settled, because the switch may be slow.
-            let is_recent = |at| round_began < at + TIME_TO_CATCH_UP;
-            let is_announced = self.announced_at.is_some_and(is_recent);
-            let is_failover = is_announced || next.master.epoch > self.master.epoch;
+            let is_failover = next.master.epoch > self.master.epoch;
             next.failed_over_at = is_failover.then(Instant::now);
         }
         next
@@ -146,12 +143,10 @@ impl KnownMaster {
 
     /// Returns the pause before the next round through a shared address, or `None` if we are not
     /// looking for an announced master. We keep looking for a while after the announcement has been
-    /// settled, in case every round reached a lagging sentinel. That needs epochs, because we would
-    /// otherwise follow a sentinel that has missed a failback.
+    /// settled, in case every round reached a lagging sentinel.
     pub(super) fn pause_before_next_round(&self) -> Option<Duration> {
         let age = self.announced_at?.elapsed();
-        let is_looking =
-            self.is_replaced || (self.master.epoch.is_some() && age < TIME_TO_CATCH_UP);
+        let is_looking = self.is_replaced || age < TIME_TO_CATCH_UP;
         is_looking.then(|| (age / 8).clamp(MIN_ROUND_PAUSE, MAX_ROUND_PAUSE))
     }
 
@@ -163,15 +158,11 @@ impl KnownMaster {
         self.rounds_for_predecessor < ROUNDS_FOR_MAJORITY
     }
 
-    /// Returns whether a single sentinel that names `master` may be slow to learn of the failover
+    /// Returns whether a single sentinel that names `master` is merely slow to learn of the failover
     /// that we have just followed.
     pub(super) fn is_lagging(&self, master: &Master, round_began: Instant) -> bool {
-        let is_older = match master.epoch {
-            Some(_) => master.epoch < self.master.epoch,
-            None => self.is_predecessor(&master.server.name) && !self.is_replaced,
-        };
         let is_recent = |at| round_began < at + TIME_TO_CATCH_UP;
-        is_older && self.failed_over_at.is_some_and(is_recent)
+        master.epoch < self.master.epoch && self.failed_over_at.is_some_and(is_recent)
     }
 
     pub(super) fn is_predecessor(&self, server: &str) -> bool {

@@ -23,7 +23,8 @@
 //! 7. If only one address is listed, it may be *shared* by several sentinels, so that each round
 //!    reaches a different one. After an announcement, we then repeat the rounds for a while before
 //!    we trust the old master again. After the switch, we ignore sentinels that are still catching
-//!    up (see [`known`]). We also [`search`] for each of the sentinels, and subscribe to it.
+//!    up (see [`known`]). We also [`search`] for each of the sentinels, and subscribe to it. All of
+//!    this needs epochs, because a lagging sentinel would otherwise look the same as a failback.
 //!
 //! # Limitations
 //!
@@ -212,14 +213,7 @@ impl Sentinels {
         }
         let is_shared = self.may_share_address();
         if is_shared && current.is_lagging(&master, round_began) {
-            if master.epoch.is_some() {
-                return current.keep(None);
-            }
-            // Without epochs, a failback whose announcement we missed looks the same.
-            if current.needs_second_opinion() {
-                self.hint.notify_one();
-                return current.keep(None);
-            }
+            return current.keep(None);
         }
         current.settle_promotion(&master, round_began, is_shared);
         let mut is_majority = named.votes > self.all.len() / 2;

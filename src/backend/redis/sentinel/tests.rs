@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use futures_util::FutureExt;
 use redis::{ConnectionAddr, IntoConnectionInfo};
 
 use super::*;
@@ -125,31 +124,31 @@ async fn late_announcements_do_not_count_against_the_new_master() {
     );
 }
 
-/// Returns sentinels that share an address, and have named the master on port 1.
-fn behind_one_address(epoch: Option<u64>) -> Arc<Sentinels> {
+/// Returns sentinels that share an address, and have named the master on port 1 in epoch 0.
+fn behind_one_address() -> Arc<Sentinels> {
     let (sentinels, ..) = sentinels();
     sentinels.all[0].has_peers.set(()).unwrap();
-    round(&sentinels, 1, epoch);
+    round(&sentinels, 1, 0);
     sentinels
 }
 
-fn round(sentinels: &Sentinels, port: u16, epoch: Option<u64>) {
+fn round(sentinels: &Sentinels, port: u16, epoch: u64) {
     let mut reply = reported(port);
-    reply.address.epoch = epoch;
+    reply.address.epoch = Some(epoch);
     sentinels.update(Instant::now(), &reply);
 }
 
 #[tokio::test(start_paused = true)]
 async fn p1_behind_one_address_rounds_are_repeated_before_an_announcement_counts_as_late() {
-    let sentinels = behind_one_address(Some(0));
+    let sentinels = behind_one_address();
     sentinels.on_promotion(&server(1));
     sleep(TIME_TO_CONFIRM / 2).await;
-    round(&sentinels, 1, Some(0));
+    round(&sentinels, 1, 0);
     assert!(!sentinels.is_current(&server(1)));
     assert!(sentinels.pause_before_next_round().is_some());
 
     sleep(TIME_TO_CONFIRM / 2).await;
-    round(&sentinels, 1, Some(0));
+    round(&sentinels, 1, 0);
     assert!(sentinels.is_current(&server(1)));
     assert!(sentinels.pause_before_next_round().is_some());
     sleep(TIME_TO_CATCH_UP).await;
@@ -159,7 +158,7 @@ async fn p1_behind_one_address_rounds_are_repeated_before_an_announcement_counts
 #[tokio::test(start_paused = true)]
 async fn p13_one_round_settles_a_late_announcement_if_it_is_slow_or_shows_a_failback() {
     for (duration, epoch) in [(TIME_TO_CONFIRM, 0), (TIME_TO_CONFIRM / 10, 2)] {
-        let sentinels = behind_one_address(Some(0));
+        let sentinels = behind_one_address();
         sentinels.on_promotion(&server(1));
         let (began, mut reply) = (Instant::now(), reported(1));
         reply.address.epoch = Some(epoch);
@@ -175,12 +174,12 @@ async fn p13_one_round_settles_a_late_announcement_if_it_is_slow_or_shows_a_fail
 
 #[tokio::test(start_paused = true)]
 async fn p1_the_old_master_is_no_fallback_while_some_rounds_name_the_new_one() {
-    let sentinels = behind_one_address(Some(0));
+    let sentinels = behind_one_address();
     for _ in 0..3 {
-        round(&sentinels, 2, Some(1));
+        round(&sentinels, 2, 1);
         sleep(TIME_TO_CATCH_UP).await;
         for _ in 1..ROUNDS_FOR_MAJORITY {
-            round(&sentinels, 1, Some(0));
+            round(&sentinels, 1, 0);
             sentinels.on_unavailable(&server(2));
             assert!(sentinels.is_current(&server(2)));
         }
@@ -189,13 +188,13 @@ async fn p1_the_old_master_is_no_fallback_while_some_rounds_name_the_new_one() {
 
 #[tokio::test(start_paused = true)]
 async fn p1_a_lagging_sentinel_does_not_undo_a_failover_but_reinstalled_ones_do() {
-    let sentinels = behind_one_address(Some(0));
+    let sentinels = behind_one_address();
     sentinels.on_promotion(&server(1));
-    round(&sentinels, 2, Some(1));
+    round(&sentinels, 2, 1);
     for expected in [2, 1] {
         sleep(TIME_TO_CATCH_UP / 2).await;
         for _ in 0..ROUNDS_FOR_MAJORITY {
-            round(&sentinels, 1, Some(0));
+            round(&sentinels, 1, 0);
         }
         sentinels.on_unavailable(&server(2));
         assert!(sentinels.is_current(&server(expected)));
@@ -203,73 +202,19 @@ async fn p1_a_lagging_sentinel_does_not_undo_a_failover_but_reinstalled_ones_do(
 }
 
 #[tokio::test(start_paused = true)]
-async fn p1_without_epochs_repeated_rounds_tell_a_failback_from_a_lagging_sentinel() {
-    let sentinels = behind_one_address(None);
-    sentinels.on_promotion(&server(1));
-    round(&sentinels, 2, None);
-    for last in [2, 1] {
-        for _ in 1..ROUNDS_FOR_MAJORITY {
-            round(&sentinels, 1, None);
-            assert!(sentinels.is_current(&server(2)));
-            assert!(sentinels.hint.notified().now_or_never().is_some());
-        }
-        round(&sentinels, last, None);
-        assert!(sentinels.is_current(&server(last)));
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn p1_without_epochs_the_rounds_end_once_an_announcement_counts_as_late() {
-    let sentinels = behind_one_address(None);
-    sentinels.on_promotion(&server(1));
-    assert!(sentinels.pause_before_next_round().is_some());
-    sleep(TIME_TO_CONFIRM).await;
-    round(&sentinels, 1, None);
-    assert_eq!(sentinels.pause_before_next_round(), None);
-}
-
-#[tokio::test(start_paused = true)]
-async fn p1_without_epochs_a_lagging_sentinel_does_not_undo_a_slow_switch() {
-    for duration in [Duration::ZERO, TIME_TO_CATCH_UP] {
-        let sentinels = behind_one_address(None);
-        sentinels.on_promotion(&server(1));
-        sleep(TIME_TO_CONFIRM).await;
-        round(&sentinels, 1, None);
-        let began = Instant::now();
-        sleep(duration).await;
-        sentinels.update(began, &reported(2));
-        round(&sentinels, 1, None);
-        assert!(sentinels.is_current(&server(2)), "{duration:?}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn p1_without_epochs_an_old_announcement_does_not_make_a_wrong_reply_stick() {
-    let sentinels = behind_one_address(None);
-    sentinels.on_promotion(&server(1));
-    sleep(TIME_TO_CATCH_UP).await;
-    for port in [1, 2, 1] {
-        round(&sentinels, port, None);
-    }
-    assert!(sentinels.is_current(&server(1)));
-}
-
-#[tokio::test(start_paused = true)]
 async fn an_announced_failback_is_followed_immediately() {
-    for epochs in [[Some(0), Some(1), Some(2)], [None; 3]] {
-        let sentinels = behind_one_address(epochs[0]);
-        for (from, to, epoch) in [(1, 2, epochs[1]), (2, 1, epochs[2])] {
-            sentinels.on_promotion(&server(from));
-            round(&sentinels, to, epoch);
-            assert!(sentinels.is_current(&server(to)), "{epochs:?}");
-        }
+    let sentinels = behind_one_address();
+    for (from, to, epoch) in [(1, 2, 1), (2, 1, 2)] {
+        sentinels.on_promotion(&server(from));
+        round(&sentinels, to, epoch);
+        assert!(sentinels.is_current(&server(to)));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_only_blocks_the_master_until_a_failback_or_until_it_falls_silent() {
     for (time, epoch, is_usable) in [(2, 0, false), (2, 2, true), (3, 0, true)] {
-        let sentinels = behind_one_address(Some(0));
+        let sentinels = behind_one_address();
         sentinels.on_promotion(&server(1));
         sentinels
             .known
@@ -278,7 +223,7 @@ async fn a_peer_only_blocks_the_master_until_a_failback_or_until_it_falls_silent
             .unwrap()
             .expect_epoch(Some(1));
         sleep(Duration::from_secs(time)).await;
-        round(&sentinels, 1, Some(epoch));
+        round(&sentinels, 1, epoch);
         assert_eq!(sentinels.is_current(&server(1)), is_usable);
     }
 }
