@@ -91,7 +91,7 @@ impl KnownMaster {
             next.failed_over_at = self.failed_over_at;
         } else {
             next.predecessor = Some(Arc::clone(&self.master.server.name));
-            let is_failover = next.master.epoch > self.master.epoch;
+            let is_failover = self.is_replaced || next.master.epoch > self.master.epoch;
             next.failed_over_at = is_failover.then(Instant::now);
         }
         next

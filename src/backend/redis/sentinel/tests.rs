@@ -202,6 +202,30 @@ async fn p1_a_lagging_sentinel_does_not_undo_a_failover_but_reinstalled_ones_do(
 }
 
 #[tokio::test(start_paused = true)]
+async fn p1_a_lagging_sentinel_does_not_undo_a_failover_by_reinstalled_ones() {
+    let sentinels = behind_one_address();
+    round(&sentinels, 1, 5);
+    sentinels.on_promotion(&server(1));
+    round(&sentinels, 2, 1);
+    sentinels.on_unavailable(&server(1));
+    for _ in 0..ROUNDS_FOR_MAJORITY {
+        round(&sentinels, 1, 0);
+    }
+    sentinels.on_unavailable(&server(2));
+    assert!(sentinels.is_current(&server(2)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn p1_rounds_are_not_repeated_once_the_replies_have_no_epoch() {
+    let sentinels = behind_one_address();
+    sentinels.update(Instant::now(), &reported(1));
+    sentinels.on_promotion(&server(1));
+    assert_eq!(sentinels.pause_before_next_round(), None);
+    sentinels.update(Instant::now(), &reported(1));
+    assert!(sentinels.is_current(&server(1)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_announced_failback_is_followed_immediately() {
     let sentinels = behind_one_address();
     for (from, to, epoch) in [(1, 2, 1), (2, 1, 2)] {
