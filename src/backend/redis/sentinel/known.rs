@@ -44,7 +44,8 @@ pub(super) struct KnownMaster {
     pub(super) stale_warning: Throttle,
     /// When a sentinel last started a failover of this master.
     pub(super) failover_began: Option<Instant>,
-    /// When a sentinel last announced that this master has been replaced.
+    /// When a sentinel last announced that this master has been replaced. A conclusive round clears
+    /// this, so that we stop looking for a new master.
     announced_at: Option<Instant>,
     /// Whether that announcement still stands, because no round has [settled](Self::settle_promotion)
     /// it.
@@ -131,14 +132,16 @@ impl KnownMaster {
             return;
         };
         let is_later = announced_at <= round_began;
-        let is_settled = if is_shared {
+        // Without epochs, further rounds could not tell which sentinel is lagging.
+        if is_shared && named.epoch.is_some() && self.master.epoch.is_some() {
             // A later epoch shows that the master has been restored since it was replaced.
-            named.epoch > self.master.epoch
-                || (is_later && announced_at.elapsed() >= TIME_TO_CONFIRM)
-        } else {
-            is_later
-        };
-        self.is_replaced &= !is_settled;
+            let is_settled = named.epoch > self.master.epoch
+                || (is_later && announced_at.elapsed() >= TIME_TO_CONFIRM);
+            self.is_replaced &= !is_settled;
+        } else if is_later {
+            self.is_replaced = false;
+            self.announced_at = None;
+        }
     }
 
     /// Returns the pause before the next round through a shared address, or `None` if we are not

@@ -146,11 +146,9 @@ impl Sentinels {
         fresh.map(|known| known.master.server.clone())
     }
 
-    /// Returns whether each round may reach just one of several sentinels, and we have an epoch to
-    /// compare their replies with.
-    fn may_share_address(&self, known: &KnownMaster) -> bool {
-        known.master.epoch.is_some()
-            && matches!(&self.all[..], [only] if only.has_peers.initialized())
+    /// Returns whether each round may reach just one of several sentinels.
+    fn may_share_address(&self) -> bool {
+        matches!(&self.all[..], [only] if only.has_peers.initialized())
     }
 
     fn known_epoch(&self) -> Option<u64> {
@@ -174,9 +172,8 @@ impl Sentinels {
 
     /// Returns `None` unless another round could reach a sentinel that knows an announced master.
     fn pause_before_next_round(&self) -> Option<Duration> {
-        let known = self.known.lock();
-        let known = known.as_ref().filter(|it| self.may_share_address(it))?;
-        known.pause_before_next_round()
+        let pause = self.known.lock().as_ref()?.pause_before_next_round()?;
+        self.may_share_address().then_some(pause)
     }
 
     /// Waits for the sentinels that had not replied when the round ended. One of them may be the
@@ -214,7 +211,7 @@ impl Sentinels {
         if current.round_began > round_began {
             return current.master.server.clone();
         }
-        let is_shared = self.may_share_address(current);
+        let is_shared = self.may_share_address();
         if is_shared && current.is_lagging(&master, round_began) {
             return current.keep(None);
         }

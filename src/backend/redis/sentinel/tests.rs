@@ -132,6 +132,13 @@ fn behind_one_address() -> Arc<Sentinels> {
     sentinels
 }
 
+/// Acts as a peer that says that the master on port 1 was replaced in epoch 1.
+fn replaced_according_to_peer(sentinels: &Sentinels) {
+    sentinels.on_promotion(&server(1));
+    let mut known = sentinels.known.lock();
+    known.as_mut().unwrap().expect_epoch(Some(1));
+}
+
 fn round(sentinels: &Sentinels, port: u16, epoch: u64) {
     let mut reply = reported(port);
     reply.address.epoch = Some(epoch);
@@ -217,12 +224,26 @@ async fn p1_a_lagging_sentinel_does_not_undo_a_failover_by_reinstalled_ones() {
 
 #[tokio::test(start_paused = true)]
 async fn p1_rounds_are_not_repeated_once_the_replies_have_no_epoch() {
+    for (before, after) in [(Some(1), 1), (Some(1), 2), (None, 1), (None, 2)] {
+        let sentinels = behind_one_address();
+        if let Some(port) = before {
+            sentinels.update(Instant::now(), &reported(port));
+        }
+        sentinels.on_promotion(&server(1));
+        sentinels.update(Instant::now(), &reported(after));
+        let pause = sentinels.pause_before_next_round();
+        assert_eq!(pause, None, "{before:?}, {after}");
+        assert!(sentinels.recently_reported().is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rounds_without_an_epoch_are_paced_while_a_peer_blocks_the_master() {
     let sentinels = behind_one_address();
+    replaced_according_to_peer(&sentinels);
     sentinels.update(Instant::now(), &reported(1));
-    sentinels.on_promotion(&server(1));
-    assert_eq!(sentinels.pause_before_next_round(), None);
-    sentinels.update(Instant::now(), &reported(1));
-    assert!(sentinels.is_current(&server(1)));
+    assert!(!sentinels.is_current(&server(1)));
+    assert!(sentinels.pause_before_next_round().is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,13 +260,7 @@ async fn an_announced_failback_is_followed_immediately() {
 async fn a_peer_only_blocks_the_master_until_a_failback_or_until_it_falls_silent() {
     for (time, epoch, is_usable) in [(2, 0, false), (2, 2, true), (3, 0, true)] {
         let sentinels = behind_one_address();
-        sentinels.on_promotion(&server(1));
-        sentinels
-            .known
-            .lock()
-            .as_mut()
-            .unwrap()
-            .expect_epoch(Some(1));
+        replaced_according_to_peer(&sentinels);
         sleep(Duration::from_secs(time)).await;
         round(&sentinels, 1, epoch);
         assert_eq!(sentinels.is_current(&server(1)), is_usable);
