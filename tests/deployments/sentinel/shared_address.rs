@@ -257,6 +257,31 @@ async fn p1_a_missed_failover_is_followed_if_the_search_finds_no_sentinel_that_a
 }
 
 #[tokio::test]
+async fn p1_without_an_epoch_the_search_does_not_lead_back_to_the_old_master() {
+    let (old, new) = (isolating_master(), isolating_master());
+    let (lagging, leader) = (sentinel_of(&old, 0), sentinel_of(&new, 1));
+    let (locker, address) = connect(builder(), slice::from_ref(&leader)).await;
+    until_quiet(&address).await;
+    let without_epochs = Proxy::in_front_of(leader.port);
+    without_epochs.rewrite_replies("config-epoch", "hidden-field");
+    address.redirect_to(without_epochs.port());
+    // The round after the new subscription makes the locker forget the epoch.
+    leader.command::<()>(&["CLIENT", "KILL", "TYPE", "PUBSUB"]);
+    until_found(slice::from_ref(&leader), 1).await;
+    until_quiet(&address).await;
+
+    address.redirect_to(lagging.port);
+    let id = subscriptions(&leader)[0].replace("id=", "");
+    leader.command::<()>(&["CLIENT", "KILL", "ID", &id]);
+    let before = address.accepted();
+    eventually("the search has met the lagging sentinel repeatedly", || {
+        assert!(uses_master(&locker, &new));
+        address.accepted() > before + 10
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_late_subscription_is_kept_until_it_is_replaced() {
     let set = sentinels_without_timeouts();
     let sentinel = &set.sentinels[0];

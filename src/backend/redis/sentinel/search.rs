@@ -97,8 +97,11 @@ async fn add_peer(sentinels: &Arc<Sentinels>, peers: &mut Vec<Peer>) -> Result<(
             peers.retain(|peer| peer.run_id != new.run_id);
             peers.push(new);
         }
-        // No sentinel has confirmed our master, so we may be the ones who are out of date.
-        None if peers.is_empty() => sentinels.hint.notify_one(),
+        // No sentinel has confirmed our master, so we may be the ones who are out of date. Without
+        // an epoch, a round could also take us back to the master of a lagging sentinel.
+        None if peers.is_empty() && sentinels.known_epoch().is_some() => {
+            sentinels.hint.notify_one();
+        }
         None => {}
     }
     Ok(())
