@@ -72,12 +72,13 @@ async fn listen(sentinels: Arc<Sentinels>) {
 
 /// Runs a round after each hint, and repeats it while a shared address has not confirmed an
 /// announcement. Hints that arrive during a round share the next one. Never returns.
-async fn query_on_hints(sentinels: &Arc<Sentinels>) {
+pub(super) async fn query_on_hints(sentinels: &Arc<Sentinels>) {
     loop {
         let hint = sentinels.hint.notified();
         match sentinels.pause_before_next_round() {
-            Some(pause) => _ = timeout(pause, hint).await,
-            None => hint.await,
+            // Without an epoch, a round that nobody needs could undo a switch to the new master.
+            Some(pause) if sentinels.known_epoch().is_some() => _ = timeout(pause, hint).await,
+            _ => hint.await,
         }
         let this = Arc::clone(sentinels);
         let deadline = Instant::now() + this.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT);

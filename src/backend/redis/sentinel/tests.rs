@@ -247,6 +247,23 @@ async fn rounds_without_an_epoch_are_paced_while_a_peer_blocks_the_master() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn p1_rounds_are_only_repeated_in_the_background_if_we_know_an_epoch() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}/", silent.local_addr().unwrap());
+    for epoch in [None, Some(0)] {
+        let (sentinels, ..) = sentinels_at(&[&url], Resolver::default());
+        sentinels.all[0].has_peers.set(()).unwrap();
+        let mut reply = reported(1);
+        reply.address.epoch = epoch;
+        sentinels.update(Instant::now(), &reply);
+        sentinels.known.lock().as_mut().unwrap().on_promotion();
+        let end = Instant::now() + TIME_TO_CONFIRM;
+        let _ = timeout_at(end, listen::query_on_hints(&sentinels)).await;
+        assert_eq!(sentinels.first_round_started.initialized(), epoch.is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_announced_failback_is_followed_immediately() {
     let sentinels = behind_one_address();
     for (from, to, epoch) in [(1, 2, 1), (2, 1, 2)] {
