@@ -14,7 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redis::{ConnectionAddr, RedisError};
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::redis::connection::error_class::{fault_of, is_permanent_connect_error};
 use crate::backend::timeout::pause_aware_timeout;
@@ -25,10 +25,12 @@ use crate::util::dns::Resolver;
 const SLOW_LOOKUP: Duration = Duration::from_millis(250);
 /// When to start a second lookup, in case a packet of the first one was lost.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
-/// How many lookups of one server can be repeated at a time. Connecting needs up to three, for two
-/// runtimes and a subscription. Any others belong to retries, and while DNS is down, repeating those
-/// too would double the threads and sockets that wait for it.
+/// How many lookups of one server can be repeated at a time. While DNS is down, repeating all of
+/// them would double the threads and sockets that wait for it.
 const MAX_REPEATS: usize = 3;
+/// How long a repeat waits for its turn. Every runtime needs its own lookup, and if DNS works again,
+/// the repeats ahead of it finish quickly.
+const MAX_REPEAT_WAIT: Duration = Duration::from_secs(1);
 /// The timeout for a lookup, unless the deadline for connecting is later.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -135,7 +137,8 @@ impl Lookups {
             self.resolver.count_slow_lookup();
             self.on_slow_lookup(late());
             sleep(REPEAT_AFTER - SLOW_LOOKUP).await;
-            let _permit = self.repeats.try_acquire().ok()?;
+            let turn = timeout(MAX_REPEAT_WAIT, self.repeats.acquire());
+            let _permit = turn.await.ok()?.ok()?;
             self.resolver.addresses_of(host, port).await.ok()
         };
         let answer = async {
@@ -179,6 +182,24 @@ mod tests {
     use futures_util::future::join_all;
 
     use super::*;
+
+    /// Each runtime has its own connection, and a web server can have a runtime for each core.
+    #[tokio::test(start_paused = true)]
+    async fn a_brief_loss_of_packets_delays_no_runtime_until_the_resolver_retries() {
+        for runtimes in [8, 64] {
+            let began = Instant::now();
+            let lookups = Lookups::new(&Resolver::new(move |_, port| async move {
+                let is_lost = began.elapsed() < Duration::from_millis(300);
+                sleep(Duration::from_millis(if is_lost { 5000 } else { 20 })).await;
+                Ok(vec![SocketAddr::from(([127, 0, 0, 1], port))])
+            }));
+            let server = "a.test".into();
+            let all = (0..runtimes).map(|_| lookups.look_up(&server, &server, 1, began));
+            assert!(join_all(all).await.iter().all(Result::is_ok));
+            let took = began.elapsed();
+            assert!(took < 2 * REPEAT_AFTER, "{runtimes} lookups took {took:?}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_few_lookups_are_repeated_while_dns_is_down() {
