@@ -126,7 +126,7 @@ impl Release {
         let has_passed_on = !is_confirmed && !after.newcomers.holders.is_empty();
         if is_released {
             self.print_released(&found)?;
-        } else if has_passed_on {
+        } else if has_passed_on && survey.is_taken() {
             print("not held by that owner")?;
         } else {
             print("was free")?;

@@ -1,6 +1,7 @@
 //! `release --force` on a quorum whose servers are late or disagree.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use testkit::{Mode, Proxy, Server, Servers, eventually_blocking};
@@ -233,6 +234,44 @@ fn a_value_that_arrives_after_the_check_is_left_alone() {
         assert!(quorum.servers.all_have("job", value), "{end:?}");
         check(&end, 0, &format!("is now held by {name}"));
         assert_eq!(end.stdout, "not held by that owner\n");
+    }
+}
+
+#[test]
+fn a_free_lock_that_is_taken_after_the_check_was_free() {
+    static SERVERS: Mutex<Vec<redis::Connection>> = Mutex::new(Vec::new());
+    static SCRIPTS: AtomicUsize = AtomicUsize::new(0);
+    let next = format!("{UUID}:web-2");
+    // A key on a minority does not make the lock taken.
+    for owners in [&[][..], &["web-1"]] {
+        let quorum = Quorum::start();
+        quorum.links[0].set_filter(|request| {
+            // The check asks this server twice: on its own, and as part of the quorum.
+            let is_script = request[0] == "EVALSHA" && request.contains(&"job");
+            if is_script && SCRIPTS.fetch_add(1, Ordering::Relaxed) == 2 {
+                for mut server in SERVERS.lock().unwrap().drain(..) {
+                    let take = redis::Cmd::set("job", format!("{UUID}:web-2"));
+                    take.exec(&mut server).unwrap();
+                }
+            }
+            None
+        });
+        // On a busy machine, a query can be repeated or skipped, so that we miss the moment.
+        eventually_blocking("the lock is taken right after the check", || {
+            for server in &quorum.servers.0 {
+                let _: () = ask(server, "DEL job");
+            }
+            quorum.grant(owners);
+            *SERVERS.lock().unwrap() = quorum.servers.0.iter().map(Server::client).collect();
+            SCRIPTS.store(0, Ordering::Relaxed);
+            let end = quorum.release("");
+            if !end.stderr.contains("is now held by web-2") {
+                return false;
+            }
+            assert_eq!((end.code, &*end.stdout), (Some(0), "was free\n"), "{end:?}");
+            true
+        });
+        assert!(quorum.servers.all_have("job", &next));
     }
 }
 
