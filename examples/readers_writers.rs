@@ -130,7 +130,9 @@ async fn reload(number: usize, lock: Lock, catalogue: Catalogue) -> Result<u64, 
         if read != version {
             return Err(format!("version {version} was overwritten by {read}").into());
         }
-        guard.unlock().await?;
+        if let Err(error) = guard.unlock().await {
+            eprintln!("version {version} was written, but unlocking failed: {error}");
+        }
         sleep(Duration::from_millis(50)).await;
     }
     Ok(version)

@@ -66,7 +66,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
                 let keys = [from, to].map(|account| format!("lock:{account}"));
                 let guard = locker.all(keys).lock().await?;
                 guard.run_until_lost(bank.transfer(from, to)).await?;
-                guard.unlock().await?;
+                if let Err(error) = guard.unlock().await {
+                    eprintln!("the money was transferred, but unlocking failed: {error}");
+                }
             }
             println!("  {TRANSFERS} transfers from {from} to {to}");
             Ok::<_, redlease::Error>(())

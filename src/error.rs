@@ -72,6 +72,9 @@ pub enum Error {
 
     /// The lease was lost. Stop the work, and do not commit its results.
     ///
+    /// If this comes from [`unlock`](crate::LockGuard::unlock) or [`run`](crate::Lock::run), the
+    /// work may already be committed, so check before you repeat it.
+    ///
     /// If you downcast errors, [also check for a plain `Lost`](Lost#downcasting).
     Lost(Lost),
 
@@ -117,7 +120,10 @@ pub enum Error {
         limit: Duration,
     },
 
-    /// The server was unreachable or did not respond in time. Try again later.
+    /// The server was unreachable or did not respond in time.
+    ///
+    /// Try again later, but do not repeat finished work because
+    /// [`unlock`](crate::LockGuard::unlock) failed.
     ///
     /// The server may still have executed the request. If that set a key, the key is removed in the
     /// background or expires after its TTL.

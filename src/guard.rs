@@ -36,7 +36,9 @@ use crate::watchdog::{CoreHandle, GuardLifetime, OwnedLock};
 /// let guard = locker.mutex("lock:invoice:42").lock().await?;
 /// // The lease is renewed in the background. If it is lost, this stops the job and fails.
 /// guard.run_until_lost(settle(guard.fencing_token())).await?;
-/// guard.unlock().await?; // also fails if the lease has been lost
+/// if let Err(error) = guard.unlock().await {
+///     eprintln!("the invoice is settled, but unlocking failed: {error}");
+/// }
 /// # Ok(()) }
 /// ```
 ///
@@ -240,7 +242,6 @@ impl LockGuard {
     /// // This task does not need the lock, but is pointless without it.
     /// tokio::spawn(guard.lost().run_until_cancelled_owned(prefetch()));
     /// guard.run_until_lost(settle()).await?;
-    /// guard.unlock().await?; // fails if the lock was lost before the work was done
     /// # Ok(()) }
     /// ```
     #[must_use]
@@ -272,7 +273,7 @@ impl LockGuard {
     /// let guard = locker.mutex("lock:export").lock().await?;
     /// let spinner = tokio::spawn(show_spinner(guard.ended()));
     /// guard.run_until_lost(export()).await?;
-    /// guard.unlock().await?;
+    /// drop(guard);
     /// spinner.await.expect("the spinner stops when the guard ends");
     /// # Ok(()) }
     /// ```
@@ -566,6 +567,10 @@ impl LockGuard {
     /// Dropping the guard also releases the lock, but cannot tell you about a loss. Use this method
     /// when you need to know whether another process could have done the same work concurrently.
     ///
+    /// **An error does not undo your work, so do not return it to a caller that retries.**
+    /// [`Error::Unavailable`] is no reason to repeat the work, and after [`Error::Lost`], it may
+    /// already be committed.
+    ///
     /// A loss can go undetected in two cases: when the release has to be retried, and when the lock
     /// is handed directly to another task in this process without contacting Redis.
     ///
@@ -741,7 +746,9 @@ impl LockGuard {
     /// let mail = locker.mutex("lock:mail:customer:7");
     /// if let Some(guard) = mail.try_lock().await? {
     ///     // … send it …
-    ///     guard.unlock_after(Duration::from_secs(60)).await?;
+    ///     if let Err(error) = guard.unlock_after(Duration::from_secs(60)).await {
+    ///         eprintln!("the mail was sent, but the cooldown may not apply: {error}");
+    ///     }
     /// }
     /// assert!(mail.try_lock().await?.is_none());
     /// # Ok(()) }

@@ -35,7 +35,10 @@
 //! let guard = locker.mutex("lock:invoice:42").lock().await?;
 //! tokio::spawn(prefetch(guard.lost())); // does not need the lock, but is pointless without it
 //! guard.run_until_lost(long_job(guard.fencing_token())).await?;
-//! guard.unlock().await?; // like dropping the guard, but fails if the lease was lost
+//! // Unlike a drop, this reports a loss or an outage. Neither undoes the job.
+//! if let Err(error) = guard.unlock().await {
+//!     eprintln!("the job is done, but unlocking failed: {error}");
+//! }
 //! # Ok(()) }
 //! ```
 //!

@@ -17,7 +17,7 @@ use crate::guard;
 /// ```
 /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
 /// println!("acquired, with fencing token {}", guard.fencing_token());
-/// drop(guard); // or call `guard.unlock()?` to find out whether the lease was lost
+/// drop(guard); // or call `guard.unlock()` to find out whether the lease was lost
 /// # Ok::<(), redlease::Error>(())
 /// ```
 #[doc(alias = "lease")]
@@ -239,6 +239,10 @@ impl LockGuard {
 
     /// Releases the lock, returning an error if the lease had already been lost.
     ///
+    /// **An error does not undo your work, so do not return it to a caller that retries.**
+    /// [`Error::Unavailable`] is no reason to repeat the work, and after [`Error::Lost`], it may
+    /// already be committed.
+    ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// guard.unlock()?;
@@ -269,7 +273,10 @@ impl LockGuard {
     /// let locker = redlease::blocking::Locker::in_memory();
     /// let mail = locker.mutex("lock:mail:customer:7");
     /// if let Some(guard) = mail.try_lock()? {
-    ///     guard.unlock_after(Duration::from_secs(60))?;
+    ///     // … send it …
+    ///     if let Err(error) = guard.unlock_after(Duration::from_secs(60)) {
+    ///         eprintln!("the mail was sent, but the cooldown may not apply: {error}");
+    ///     }
     /// }
     /// assert!(mail.try_lock()?.is_none());
     /// # Ok(()) }

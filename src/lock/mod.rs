@@ -767,7 +767,9 @@ impl Lock {
     /// let nightly = locker.mutex("lock:nightly:2026-03-01").hold_at_least(Duration::from_secs(60));
     /// if let Some(guard) = nightly.try_lock().await? {
     ///     // … the job takes a second …
-    ///     guard.unlock().await?;
+    ///     if let Err(error) = guard.unlock().await {
+    ///         eprintln!("the job is done, but unlocking failed: {error}");
+    ///     }
     /// }
     /// // Another host, whose clock is behind, finds the lock taken.
     /// assert!(nightly.try_lock().await?.is_none());

@@ -7,7 +7,10 @@ async fn run_one_job(lock: &Lock, stop: &CancellationToken) -> Result<(), Error>
     let guard = guard?;
     // `stop` does not interrupt the job, but losing the lock does.
     guard.run_until_lost(send_messages()).await?;
-    guard.unlock().await
+    if let Err(error) = guard.unlock().await {
+        eprintln!("the messages were sent, but unlocking failed: {error}");
+    }
+    Ok(())
 }
 
 async fn send_messages() { /* … */ }

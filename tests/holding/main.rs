@@ -24,6 +24,7 @@ mod dropped_guards;
 mod exclusion;
 mod exit;
 mod extension;
+mod finished_work;
 mod forks;
 mod hold_at_least;
 mod late_requests;

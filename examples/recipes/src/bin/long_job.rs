@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressIterator;
-use redlease::{CancellationToken, Locker};
+use redlease::{CancellationToken, Error, Locker};
 use tokio::signal::ctrl_c;
 use tokio::time::sleep;
 
@@ -69,7 +69,12 @@ async fn import(locker: &Locker, stop: &CancellationToken) -> Result<()> {
     }
     let took = started.elapsed();
     ensure!(took > TTL, "the import took no longer than the TTL");
-    guard.unlock().await?; // fails if the lease was lost
+    match guard.unlock().await {
+        Ok(()) => {}
+        Err(Error::Lost(lost)) => bail!("all rows were imported, but check for duplicates: {lost}"),
+        // Failing here would make a scheduler repeat the import. The lock expires after its TTL.
+        Err(error) => eprintln!("all rows were imported, but unlocking failed: {error}"),
+    }
     println!("Done: the lock was held for {took:.1?}, with a TTL of {TTL:?}.");
     Ok(())
 }

@@ -1,0 +1,10 @@
+async fn charge(lock: Lock) -> Result<(), Error> {
+    let guard = lock.lock().await?;
+    let task = tokio::spawn(async move {
+        let charged = guard.run_until_lost(write_to_database()).await;
+        // A failed release does not undo the charge, so it must not make the caller try again.
+        let _ = guard.unlock().await;
+        charged
+    });
+    Ok(task.await??) // cancelling this does not cancel the task
+}
