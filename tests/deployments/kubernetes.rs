@@ -8,7 +8,9 @@ use std::{env, fs};
 use certificates::Authority;
 use futures_util::future::join_all;
 use redlease::{Lock, Locker};
-use testkit::{DEADLINE, Launch, MASTER, SentinelOptions, Sentinels, Server, Tls, cli_program};
+use testkit::{
+    DEADLINE, Launch, MASTER, SentinelOptions, Sentinels, Server, Tls, cli_program, eventually,
+};
 use tokio::process::Command;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -184,6 +186,41 @@ async fn the_hook_does_not_fail_over_again_on_a_replaced_master() {
     let mut hook = hook(&replaced, &set.sentinels[0]);
     assert_exits_with(0, hook.env("REDIS_PASSWORD", "pw")).await;
     assert_eq!(failovers(&set.sentinels[0]), 0);
+}
+
+#[tokio::test]
+async fn the_hook_pauses_writes_and_exits_if_the_sentinel_is_in_tilt_mode() {
+    let Some(set) = start(1, Launch::default()) else {
+        return;
+    };
+    let sentinel = &set.sentinels[0];
+    let rival = pinned_lock(&set.servers[0], "late").await;
+    sentinel.freeze();
+    // The stall has to exceed 2 s.
+    sleep(Duration::from_millis(2200)).await;
+    sentinel.thaw();
+    eventually("the sentinel is in TILT mode", || {
+        sentinel.info(&["INFO", "sentinel"], "sentinel_tilt") == Some("1".into())
+    })
+    .await;
+
+    assert_exits_with(1, &mut hook(&set.servers[0], sentinel)).await;
+    assert_eq!(
+        failovers(sentinel),
+        0,
+        "the hook must not wait for a failover that cannot start"
+    );
+    assert_is_not_granted(&rival).await;
+}
+
+#[tokio::test]
+async fn the_hook_fails_over_if_it_may_not_check_for_tilt_mode() {
+    let Some(set) = start(1, Launch::default()) else {
+        return;
+    };
+    set.sentinels[0].command::<()>(&["ACL", "SETUSER", "default", "-info"]);
+    assert_exits_with(0, &mut hook(&set.servers[0], &set.sentinels[0])).await;
+    assert!(has_promoted_replica(&set));
 }
 
 #[tokio::test]
