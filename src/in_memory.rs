@@ -43,7 +43,8 @@ use crate::util::clock::Clock;
 /// `#[tokio::test(start_paused = true)]`, the store and all leases on it use that clock. Such a
 /// store stops working when the runtime shuts down, so create a new one in each test. Calling the
 /// [blocking API](crate::blocking) from the test's thread returns
-/// [`Error::Invalid`](crate::Error::Invalid).
+/// [`Error::Invalid`](crate::Error::Invalid), and a wait in `spawn_blocking` can hang, so use a
+/// plain thread.
 ///
 /// Otherwise, the store uses the system clock, even if you pause tokio's clock later.
 ///
