@@ -275,6 +275,19 @@ impl Claim {
     }
 }
 
+/// The place in the queue that a claim inherits from a local contender that gave up (K13).
+#[derive(Clone, Debug)]
+pub(crate) struct InheritedPlace {
+    /// The claim is queued as if it had arrived at this time.
+    pub(crate) since: Instant,
+    /// The value of the contender that gave up. The store removes it from the queue, because its
+    /// `leave` may arrive later, and the claim would then not be told that it is first.
+    pub(crate) predecessor: Arc<str>,
+    /// The values of local contenders that the claim stays behind. `since` alone cannot ensure that,
+    /// because some requests take longer than others.
+    pub(crate) behind: Vec<Arc<str>>,
+}
+
 /// A holder's request for a lease that is longer than the TTL.
 #[derive(Debug, Default)]
 struct Extension {

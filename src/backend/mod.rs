@@ -35,7 +35,7 @@ use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 
-pub(crate) use crate::backend::claim::Claim;
+pub(crate) use crate::backend::claim::{Claim, InheritedPlace};
 pub(crate) use crate::backend::grouping::{BackendFuture, Replies};
 pub(crate) use crate::backend::in_grace::InGrace;
 pub(crate) use crate::backend::patient::PatientClaim;
@@ -106,11 +106,12 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Attempt>;
 
-    /// Sends a heartbeat to the lock's FIFO queue. This adds the claim to the queue, or keeps its
-    /// position if it is already there. Safe to retry with the same claim.
+    /// Sends a heartbeat to the lock's FIFO queue. This adds the claim at `place` or else at the
+    /// back, or keeps its position if it is already there. Safe to retry with the same claim.
     fn enqueue<'a>(
         &'a self,
         claim: &'a Arc<Claim>,
+        place: Option<&'a InheritedPlace>,
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, HeartbeatReply>;

@@ -178,6 +178,12 @@ impl Grant {
     pub(crate) fn deadline(&self) -> Moment {
         self.stamp + self.life.saturating_sub(margin(self.life))
     }
+
+    /// Returns whether this message only asks for a heartbeat (`wake_first.lua`). A quorum's
+    /// nomination has no life either, but it reserves no fencing tokens.
+    pub(crate) fn is_prompt(&self) -> bool {
+        self.life.is_zero() && self.fences.count > 0
+    }
 }
 
 /// The outcome of committing a user's commands.

@@ -127,7 +127,8 @@ impl Lock {
     ///
     /// # Cancel safety
     ///
-    /// Cancelling this call makes you lose your place in the queue. It does not leave a key behind,
+    /// Cancelling this call makes you lose your place in the queue, although the next waiter in this
+    /// process can [inherit it](crate::guide::primitives#busy-locks). It does not leave a key behind,
     /// because any request that was already sent is undone in the background.
     ///
     /// If you stop polling the future without dropping it, other waiters are only delayed for a
@@ -637,7 +638,8 @@ impl Lock {
     ///
     /// At the end of this window, the lock goes to the next waiting process. If there is none, this
     /// process keeps the lock and starts a new window. On a quorum, a window also ends after 100
-    /// holders, and the lock is always released when a window ends.
+    /// holders, and the lock is always released when a window ends. The guide explains how to
+    /// [choose a window for a busy lock](crate::guide::primitives#busy-locks).
     ///
     /// A lease is only handed to a task that uses the same TTL, `renew_every` and
     /// [`owner`](Self::owner). Each holder still gets its own fencing token, `lost` token and

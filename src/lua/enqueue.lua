@@ -5,6 +5,9 @@
 -- ARGV[3] how long the waiter counts as alive without another heartbeat, ms
 -- ARGV[4] ttl, ms   ARGV[5] number of fencing tokens to reserve   ARGV[6] the waiter's timestamp
 -- These are followed by the weight and limit (shared locks only), and then the waiter's channel.
+-- A waiter that inherits a place (see `InheritedPlace`) adds three more, which are otherwise missing
+-- or empty: its head start in us, its predecessor's value, and the values that it stays behind, one
+-- per line (shared locks only).
 -- Returns one of the following, whose constants are defined in waiting.lua:
 --   {GRANTED_NOW, first fencing token}
 --   {GRANTED_EARLIER, first fencing token} if the lock was granted since the last heartbeat

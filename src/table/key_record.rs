@@ -15,6 +15,7 @@ use crate::error::Fault;
 use crate::table::claim_records::ClaimRecords;
 use crate::table::dropped_permits::DroppedPermits;
 use crate::table::local_queue::LocalQueue;
+use crate::table::place::Place;
 use crate::table::release::Dropped;
 use crate::table::user_set::{SharedTurns, UserSet};
 use crate::table::wait_tracker::WaitTracker;
@@ -118,6 +119,7 @@ pub(super) struct Remembered {
     /// The claims that have left the queue in Redis, newest first. A late heartbeat for one of them
     /// may still run.
     left_queue: VecDeque<Arc<Claim>>,
+    pub(super) place: Option<Place>,
     pub(super) waits: WaitTracker,
     /// Alive while a call is asking the store who holds the key.
     holder_query: Weak<()>,

@@ -21,7 +21,7 @@ impl UserSet {
         self.users.is_empty()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<LocalUser>> {
         self.users.values()
     }
 
@@ -77,6 +77,15 @@ impl SharedTurns {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
         self.contenders.iter()
+    }
+
+    /// Returns the users that got their turns before `waiter`, oldest first.
+    pub(super) fn before(
+        &self,
+        waiter: &LocalUser,
+    ) -> impl DoubleEndedIterator<Item = &Arc<LocalUser>> {
+        let earlier = self.contenders.users.range(..number_of(waiter));
+        earlier.map(|(_, user)| user)
     }
 
     pub(super) fn contains(&self, waiter: &Arc<LocalUser>) -> bool {

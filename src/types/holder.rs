@@ -216,8 +216,9 @@ pub struct Waiter {
     /// The waiter's owner label. See [`Holder::owner`].
     pub owner: Option<String>,
     /// The time at which the waiter joined the Redis queue, according to the server's clock. It may
-    /// have been waiting inside its own process before that. This is `None` if another program has
-    /// stored something other than a timestamp in the queue.
+    /// have been waiting inside its own process before that. If it inherited the place of a call
+    /// that gave up, this time can be as early as the start of its own call. This is `None` if
+    /// another program has stored something other than a timestamp in the queue.
     pub since: Option<SystemTime>,
 }
 

@@ -82,6 +82,11 @@ fn the_mutex_scripts_reply_the_same_if_scores_and_the_time_are_numbers() {
     let calls = script_replies::calls().into_iter();
     let calls = calls.chain([
         ("holder", &KEYS[..4], vec![]),
+        (
+            "enqueue",
+            &KEYS[..4],
+            vec!["x", FLOOR, "3000", TTL, "1", "1", CHANNEL, "9", "v", ""],
+        ),
         ("force_release_owner", &KEYS[..4], vec!["", "label"]),
     ]);
     let calls = calls.map(|(script, keys, arguments)| (script.to_owned(), keys, arguments));
@@ -97,6 +102,13 @@ fn the_shared_scripts_reply_the_same_if_scores_and_the_time_are_numbers() {
     let calls = shared_scripts::calls(ours).into_iter().chain([
         ("holder", vec![ours]),
         ("watch", vec![]),
+        (
+            "enqueue",
+            vec![
+                "permit:x", FLOOR, "3000", TTL, "1", "1", "1", "4", CHANNEL, "60000000", ours,
+                "permit:w",
+            ],
+        ),
         ("force_release_owner", vec!["", "label"]),
         ("commit", vec!["1", "0", "1", "0", ours, "0", "1", "PING"]),
         // The counter is older than both the connection and the restart, so it has to catch up.

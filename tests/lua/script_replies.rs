@@ -330,3 +330,21 @@ fn p11_a_forced_release_leaves_the_waiters_for_another_kind_of_lock_in_the_queue
     assert_eq!(answer, Value::Int(1));
     assert_eq!(server.command::<u64>(&["ZCARD", "{k}:lock-queue"]), 1);
 }
+
+/// Only a waiter that knows that it is first reacts to an expiry or to another program's `DEL`.
+#[test]
+fn p11_a_successor_is_told_that_it_is_first_before_its_predecessor_has_left() {
+    let server = Server::start();
+    server.command::<()>(&["SET", KEYS[0], "holder"]);
+    let is_first = |value, place: &[&str]| {
+        let arguments = [&[value, FLOOR, "3000", "9000", "1", "1", CHANNEL], place].concat();
+        let reply = call(&mut server.client(), "enqueue", &KEYS, &arguments).unwrap();
+        reply.as_sequence().unwrap()[1] == Value::Int(1)
+    };
+    assert!(is_first("predecessor", &[]));
+    assert!(is_first("successor", &["0", "predecessor", ""]));
+    assert_eq!(
+        server.command::<Vec<String>>(&["HKEYS", KEYS[3]]),
+        ["successor"]
+    );
+}

@@ -9,6 +9,7 @@ mod delayed_release;
 mod elections;
 mod fixed_ttl;
 mod handover;
+mod inherited_place;
 mod kinds;
 mod long_shared_leases;
 mod many_keys;

@@ -1,6 +1,6 @@
 //! Processes that wait in the queue of a quorum.
 
-use futures_util::future::{join, join_all, select_all, try_join_all};
+use futures_util::future::{join, join_all, select_all, select_ok, try_join_all};
 use parking_lot::Mutex;
 
 use super::*;
@@ -40,6 +40,16 @@ impl Process {
 
     async fn lock(&self) -> SingleKeyLock {
         self.acquire(Wait::Unbounded).await.unwrap().unwrap()
+    }
+
+    /// Keeps hearing from a majority, so that waiters have no need to check that one is up.
+    async fn use_other_key(&self) {
+        let key = Arc::new(Key::new("", "other".to_owned()));
+        loop {
+            let holders = self.core.backend.holders(&key, Kind::Mutex, 1, TIMEOUT);
+            holders.await.unwrap();
+            sleep(SECOND / 2).await;
+        }
     }
 }
 
@@ -175,19 +185,37 @@ async fn p11_deadlocked_queues_do_not_keep_a_process_from_queueing_for_another_k
 #[tokio::test(start_paused = true)]
 async fn p11_queues_on_different_servers_drain_while_the_processes_use_other_keys() {
     let (processes, servers) = processes_in_queues(24, 2).await;
-    let key = Arc::new(Key::new("", "other".to_owned()));
-    let other_work = processes.iter().map(async |process| {
-        loop {
-            let backend = &process.core.backend;
-            backend
-                .holders(&key, Kind::Mutex, 1, TIMEOUT)
-                .await
-                .unwrap();
-            sleep(SECOND / 2).await;
-        }
-    });
+    let other_work = processes.iter().map(Process::use_other_key);
     tokio::select! {
         _ = join_all(other_work) => unreachable!(),
         () = assert_drained_within(30 * SECOND, &processes, &servers) => {}
     }
+}
+
+/// None of the calls is in the queue for long enough to send a second heartbeat.
+#[tokio::test(start_paused = true)]
+async fn p11_a_stale_key_is_noticed_although_each_first_waiter_is_cancelled() {
+    let servers = quorum_servers(3);
+    let (holder, service) = join(Process::new(&servers), Process::new(&servers)).await;
+    let key = Arc::new(Key::new("", "k".to_owned()));
+    servers[0].memory.steal(&key);
+    let held = holder.lock().await;
+    let release = async {
+        sleep(2 * SECOND).await;
+        held.release().await.unwrap();
+    };
+    let calls = (0..100).map(async |number| {
+        sleep(number * HOLD).await;
+        timeout(SECOND / 2, service.lock()).await
+    });
+    let (served, ()) = tokio::select! {
+        () = service.use_other_key() => unreachable!(),
+        both = join(select_ok(calls.map(Box::pin)), release) => both,
+    };
+    assert!(served.is_ok(), "P11: one of the calls must get the lock");
+    let table = &service.core.table;
+    assert!(
+        table.was_contended(&table.get(key.name()).unwrap()),
+        "the next call must join the queue, instead of competing with a nominated waiter"
+    );
 }

@@ -18,7 +18,7 @@ use crate::backend::memory::store::{KeyAccess, Store};
 use crate::backend::reply::WatchReply;
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, KeepReply, LeaseStatus, Listen, Listing, PushListener, Replies,
+    HeartbeatReply, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing, PushListener, Replies,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -212,14 +212,16 @@ impl Backend for Memory {
     fn enqueue<'a>(
         &'a self,
         claim: &'a Arc<Claim>,
+        place: Option<&'a InheritedPlace>,
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, HeartbeatReply> {
         // Don't run the heartbeat until it is polled, because the caller drops the future if the
         // lock has been granted in the meantime.
         Box::pin(async move {
-            let heartbeat =
-                self.request(&claim.key, timeout, |key| key.enqueue(claim, fences.count));
+            let heartbeat = self.request(&claim.key, timeout, |key| {
+                key.enqueue(claim, place, fences.count)
+            });
             heartbeat.await
         })
     }

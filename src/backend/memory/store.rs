@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use crate::backend::memory::stored_key::{StoredHolder, StoredKey, StoredWaiter};
 use crate::backend::{
-    Adoption, Attempt, Claim, Fences, Freed, Grant, HeartbeatReply, KeepReply, LeaseStatus,
-    Listing, PushSupport, QueuePosition,
+    Adoption, Attempt, Claim, Fences, Freed, Grant, HeartbeatReply, InheritedPlace, KeepReply,
+    LeaseStatus, Listing, PushSupport, QueuePosition,
 };
 use crate::error::{Fault, LostReason};
 use crate::types::holder::Holders;
@@ -139,6 +139,7 @@ impl KeyAccess<'_> {
     pub(super) fn enqueue(
         &mut self,
         claim: &Arc<Claim>,
+        place: Option<&InheritedPlace>,
         token_count: u64,
     ) -> Result<HeartbeatReply, Fault> {
         self.ensure_compatible(claim.kind)?;
@@ -146,7 +147,7 @@ impl KeyAccess<'_> {
         let granted = if was_granted_before {
             Some(self.reserve(claim.kind, token_count))
         } else {
-            self.enter_queue(claim, token_count);
+            self.enter_queue(claim, place, token_count);
             self.pass_on();
             self.take_own_grant(claim)
         };
@@ -367,19 +368,45 @@ impl KeyAccess<'_> {
     }
 
     /// Adds the claim to the queue, or records a heartbeat if it is already queued.
-    fn enter_queue(&mut self, claim: &Arc<Claim>, token_count: u64) {
+    fn enter_queue(
+        &mut self,
+        claim: &Arc<Claim>,
+        place: Option<&InheritedPlace>,
+        token_count: u64,
+    ) {
         let mut queue = self.entry.queue.iter_mut();
         if let Some(waiting) = queue.find(|other| other.claim.value == claim.value) {
             waiting.last_heartbeat = self.now;
             waiting.token_count = token_count;
             return;
         }
-        self.entry.queue.push_back(StoredWaiter {
+        let arrived = place.map_or(self.now, |place| self.backdated_arrival(claim.kind, place));
+        let waiter = StoredWaiter {
             claim: Arc::clone(claim),
             token_count,
-            arrived: self.now,
+            arrived,
             last_heartbeat: self.now,
-        });
+        };
+        let queue = &mut self.entry.queue;
+        queue.insert(
+            queue.partition_point(|other| other.arrived <= arrived),
+            waiter,
+        );
+        if let Some(place) = place {
+            queue.retain(|other| other.claim.value != place.predecessor);
+        }
+    }
+
+    /// Returns the arrival time of a claim that inherits `place`, as `shared_enqueue.lua` does.
+    fn backdated_arrival(&self, kind: Kind, place: &InheritedPlace) -> Moment {
+        if kind == Kind::Writer && self.entry.fits(Kind::Reader) {
+            return self.now;
+        }
+        let head_start = place.since.elapsed().as_nanos() as u64;
+        let since = Moment::from_nanos(self.now.nanos().saturating_sub(head_start));
+        let queue = self.entry.queue.iter();
+        let ahead = queue.filter(|other| place.behind.contains(&other.claim.value));
+        ahead.map(|other| other.arrived).fold(since, Moment::max)
     }
 
     /// Removes the holder at `index` and passes the lock on.

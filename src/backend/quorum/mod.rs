@@ -88,8 +88,8 @@ use crate::backend::reply::WatchReply;
 use crate::backend::server_health::{Access, Report, ServerHealth};
 use crate::backend::{
     Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, LeaseStatus, Listen, Listing, MAX_LEASES_PER_REQUEST, PatientClaim, Replies,
-    Voting,
+    HeartbeatReply, InheritedPlace, LeaseStatus, Listen, Listing, MAX_LEASES_PER_REQUEST,
+    PatientClaim, Replies, Voting,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -315,10 +315,11 @@ impl Backend for Quorum {
     fn enqueue<'a>(
         &'a self,
         claim: &'a Arc<Claim>,
+        place: Option<&'a InheritedPlace>,
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, HeartbeatReply> {
-        Box::pin(self.enqueue(claim, fences, timeout))
+        Box::pin(self.enqueue(claim, place, fences, timeout))
     }
 
     /// Leaving is the same as releasing, because the claim's state records which queues it may be

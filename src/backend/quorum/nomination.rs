@@ -44,7 +44,8 @@
 //! 5. The key on the queue server can be stale, meaning that no majority has it. This happens if a
 //!    release never reached that server, or if the server was down and came back with its old data.
 //!    A waiter that is still first on its next heartbeat therefore asks all servers who the holder
-//!    is. If there is none, it asks for votes as if it were nominated.
+//!    is. If there is none, it asks for votes as if it were nominated. A waiter that inherits the
+//!    first place (K13) asks immediately, because it may be cancelled before its next heartbeat.
 //!
 //! # Invariants
 //!
@@ -81,8 +82,8 @@ use crate::backend::quorum::waiters::WaiterEntry;
 use crate::backend::quorum::{ACQUIRE_TTL_DIVISOR, Quorum};
 use crate::backend::server_health::Access;
 use crate::backend::{
-    Attempt, Backend, Claim, Fences, HeartbeatReply, LeaseStatus, Listen, PushSupport,
-    QueuePosition,
+    Attempt, Backend, Claim, Fences, HeartbeatReply, InheritedPlace, LeaseStatus, Listen,
+    PushSupport, QueuePosition,
 };
 use crate::error::Fault;
 use crate::types::key::Key;
@@ -121,6 +122,7 @@ impl Quorum {
     pub(super) async fn enqueue(
         &self,
         claim: &Arc<Claim>,
+        place: Option<&InheritedPlace>,
         fences: Fences,
         timeout: Duration,
     ) -> Result<HeartbeatReply, Fault> {
@@ -132,7 +134,7 @@ impl Quorum {
             return self.try_without_queue(claim, fences, timeout).await;
         }
         let timeout = timeout.min(claim.ttl / ACQUIRE_TTL_DIVISOR);
-        let is_nominated = match self.queue_step(claim, timeout).await? {
+        let is_nominated = match self.queue_step(claim, place, timeout).await? {
             QueueStep::KeepWaiting(reply) => return Ok(reply),
             QueueStep::Nominated => true,
             QueueStep::NoHolder => false,
@@ -151,7 +153,12 @@ impl Quorum {
     }
 
     /// Keeps the claim's place in the queue, and finds out whether the claim may ask for votes.
-    async fn queue_step(&self, claim: &Arc<Claim>, timeout: Duration) -> Result<QueueStep, Fault> {
+    async fn queue_step(
+        &self,
+        claim: &Arc<Claim>,
+        place: Option<&InheritedPlace>,
+        timeout: Duration,
+    ) -> Result<QueueStep, Fault> {
         let state = state_of(claim);
         if let Some(vote) = state.kept_vote() {
             return Ok(self.renew_kept_vote(claim, vote, timeout).await);
@@ -162,8 +169,8 @@ impl Quorum {
         // Release any votes that arrived after our nomination ended, because they would block other
         // contenders.
         self.release_votes(claim, timeout).await;
-        let has_waited = state.queue_member().is_some();
-        let reply = self.send_heartbeat(claim, timeout).await?;
+        let has_waited = state.queue_member().is_some() || place.is_some();
+        let reply = self.send_heartbeat(claim, place, timeout).await?;
         let is_first = match &reply {
             HeartbeatReply::Granted { .. } => return Ok(QueueStep::Nominated),
             HeartbeatReply::Waiting(position) => position.first,
@@ -258,6 +265,7 @@ impl Quorum {
     async fn send_heartbeat(
         &self,
         claim: &Arc<Claim>,
+        place: Option<&InheritedPlace>,
         timeout: Duration,
     ) -> Result<HeartbeatReply, Fault> {
         let state = state_of(claim);
@@ -280,8 +288,12 @@ impl Quorum {
             let heartbeat = {
                 let server = Arc::clone(server);
                 let claim = Arc::clone(claim);
+                let place = place.cloned();
                 async move {
-                    let request = server.backend.enqueue(&claim, NO_FENCES, timeout);
+                    let request =
+                        server
+                            .backend
+                            .enqueue(&claim, place.as_ref(), NO_FENCES, timeout);
                     // Only a claim's first heartbeat has to create anything.
                     server.timed(Access::Update, request).await
                 }

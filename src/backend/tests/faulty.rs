@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use crate::backend::memory::Memory;
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, KeepReply, LeaseStatus, Listen, Listing, PatientClaim, Replies,
+    HeartbeatReply, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing, PatientClaim, Replies,
 };
 use crate::error::{Cause, Fault, LostReason};
 use crate::types::holder::Holders;
@@ -482,10 +482,11 @@ impl Backend for Faulty {
     fn enqueue<'a>(
         &'a self,
         claim: &'a Arc<Claim>,
+        place: Option<&'a InheritedPlace>,
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, HeartbeatReply> {
-        let call = async move { self.memory.enqueue(claim, fences, timeout).await };
+        let call = async move { self.memory.enqueue(claim, place, fences, timeout).await };
         Box::pin(self.request_grant("enqueue", claim, timeout, call))
     }
 

@@ -9,10 +9,15 @@ local QUEUE_TTL = '10000'
 local value = ARGV[1]
 local micros = server_time()
 local now = math.floor(micros / 1000)
+local head_start = tonumber(ARGV[LAST_FIELD + 1] or '')
+local arrival = micros - (head_start or 0)
 
 local function take_place()
-  redis.call('ZADD', KEYS[3], 'NX', digits(micros), value)
+  redis.call('ZADD', KEYS[3], 'NX', digits(arrival), value)
   redis.call('HSET', KEYS[4], value, now .. ' ' .. table.concat(ARGV, ' ', 3, LAST_FIELD))
+  if head_start then
+    drop(ARGV[LAST_FIELD + 2])
+  end
 end
 
 -- Builds the reply for a waiter that has to keep waiting.

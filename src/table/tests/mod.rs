@@ -8,6 +8,7 @@ mod group;
 mod held;
 mod notifications;
 mod permits;
+mod place;
 mod release;
 mod remembered;
 mod scaling;

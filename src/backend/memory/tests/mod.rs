@@ -94,7 +94,7 @@ impl Fixture {
     }
 
     fn heartbeat(&self, claim: &Arc<Claim>) -> HeartbeatReply {
-        now(self.memory.enqueue(claim, Fences::floor(1), NOW)).unwrap()
+        now(self.memory.enqueue(claim, None, Fences::floor(1), NOW)).unwrap()
     }
 
     fn waiter(&self, kind: Kind) -> Arc<Claim> {
@@ -366,7 +366,7 @@ fn incompatible_lock_kinds_cannot_share_a_key() {
             }
             let refused = [
                 f.attempt(&claim).map(|_| ()),
-                now(f.memory.enqueue(&claim, Fences::floor(1), NOW)).map(|_| ()),
+                now(f.memory.enqueue(&claim, None, Fences::floor(1), NOW)).map(|_| ()),
                 now(f.memory.holders(&f.key, kind, 1000, NOW)).map(|_| ()),
             ];
             for refused in refused {
@@ -400,7 +400,7 @@ fn a_waiter_is_refused_once_the_key_holds_another_kind_of_lock() {
     assert_eq!(f.release(&writer), Freed::NotOurs);
     f.clock.advance(Duration::from_millis(1));
     let _permit = f.holder(permits(1, 1));
-    let refused = now(f.memory.enqueue(&reader, Fences::floor(1), NOW));
+    let refused = now(f.memory.enqueue(&reader, None, Fences::floor(1), NOW));
     assert!(refused.unwrap_err().permanent);
 }
 

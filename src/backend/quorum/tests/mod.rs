@@ -63,7 +63,9 @@ impl Fixture {
     }
 
     async fn heartbeat(&self, claim: &Arc<Claim>) -> Result<HeartbeatReply, Fault> {
-        self.quorum.enqueue(claim, Fences::floor(1), TIMEOUT).await
+        self.quorum
+            .enqueue(claim, None, Fences::floor(1), TIMEOUT)
+            .await
     }
 
     async fn granted(&self, value: &str) -> Arc<Claim> {

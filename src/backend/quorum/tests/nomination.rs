@@ -283,7 +283,9 @@ async fn waiter_that_saw_a_deadlock_once(f: &Fixture) -> Arc<Claim> {
     f.taken_at(1, "rival nominee").await;
     let (claim, rival) = (f.claim("a"), f.claim("rival"));
     let memory = &f.stores[1].memory;
-    let queued = memory.enqueue(&rival, Fences::floor(1), TIMEOUT).await;
+    let queued = memory
+        .enqueue(&rival, None, Fences::floor(1), TIMEOUT)
+        .await;
     assert!(matches!(queued, Ok(HeartbeatReply::Waiting(_))));
     // The first heartbeat only joins the queue.
     for _ in 0..2 {

@@ -15,8 +15,8 @@ use crate::backend::redis::server::Server;
 use crate::backend::reply::{Committed, MultiKeyReply, WatchReply};
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, IfTaken, KeepReply, LeaseStatus, Listen, Listing, MAX_KEYS_PER_REQUEST,
-    MAX_LEASES_PER_REQUEST, PatientClaim, Replies,
+    HeartbeatReply, IfTaken, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing,
+    MAX_KEYS_PER_REQUEST, MAX_LEASES_PER_REQUEST, PatientClaim, Replies,
 };
 use crate::types::holder::Holders;
 use crate::types::key::Key;
@@ -157,10 +157,11 @@ impl Backend for Server {
     fn enqueue<'a>(
         &'a self,
         claim: &'a Arc<Claim>,
+        place: Option<&'a InheritedPlace>,
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, HeartbeatReply> {
-        Box::pin(self.enqueue(claim, fences, timeout))
+        Box::pin(self.enqueue(claim, place, fences, timeout))
     }
 
     fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {

@@ -13,7 +13,7 @@ use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::redis::server::reply::remaining;
-use crate::backend::{Claim, Fences, HeartbeatReply, PushSupport, QueuePosition};
+use crate::backend::{Claim, Fences, HeartbeatReply, InheritedPlace, PushSupport, QueuePosition};
 use crate::error::Fault;
 use crate::types::kind::{Demand, Kind};
 use crate::types::options::whole_millis;
@@ -30,6 +30,7 @@ impl Server {
     pub(super) async fn enqueue(
         &self,
         claim: &Arc<Claim>,
+        place: Option<&InheritedPlace>,
         fences: Fences,
         timeout: Duration,
     ) -> Result<HeartbeatReply, Fault> {
@@ -38,11 +39,23 @@ impl Server {
         let keys = &claim.key.shared()[..family.keys];
         let choice = ConnectionChoice::Own;
         let connection = self.router.get(keys[0], choice, deadline).await?;
-        let arguments = self.heartbeat_arguments(claim, fences);
+        let mut arguments = self.heartbeat_arguments(claim, fences);
+        let behind = place.map_or_else(String::new, |place| place.behind.join("\n"));
+        let takes_data_age = matches!(claim.kind, Kind::Reader | Kind::Writer);
+        match place {
+            Some(place) => arguments.extend([
+                Argument::Number(place.since.elapsed().as_micros() as u64),
+                Argument::Text(&place.predecessor),
+                Argument::Text(&behind),
+            ]),
+            // The age of the data is appended, and has a fixed position.
+            None if takes_data_age => arguments.extend([""; 3].map(Argument::Text)),
+            None => {}
+        }
         let call = ScriptCall {
             // Waiters for a shared lock don't need change notifications.
             wants_tracking: claim.kind == Kind::Mutex,
-            takes_data_age: matches!(claim.kind, Kind::Reader | Kind::Writer),
+            takes_data_age,
             ..ScriptCall::new(family.enqueue, keys, &arguments)
         };
         let mut request = self.in_doubt.begin(slice::from_ref(claim));
