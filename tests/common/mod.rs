@@ -5,6 +5,7 @@
 pub mod child;
 pub mod descriptors;
 pub mod jobs;
+pub mod load;
 pub mod logs;
 pub mod lua;
 pub mod rules;

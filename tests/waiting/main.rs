@@ -3,6 +3,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod busy_service;
 mod campaigns;
 mod cancelled_grants;
 mod delayed_release;

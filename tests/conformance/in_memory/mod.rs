@@ -5,6 +5,7 @@ mod faults;
 mod jobs;
 mod paused_time;
 mod processes;
+mod progress;
 mod shared;
 mod wait_limit;
 
