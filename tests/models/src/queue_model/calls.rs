@@ -17,6 +17,14 @@ pub(crate) struct Call<'a> {
     pub(crate) messages: Vec<Message>,
 }
 
+/// The place that a waiter inherits from one that gave up.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Inheritance {
+    pub(crate) predecessor: Name,
+    /// The head start puts the waiter at the front, unless it has to stay behind this waiter.
+    pub(crate) behind: Option<Name>,
+}
+
 impl Call<'_> {
     pub(crate) fn acquire(&mut self, value: Name, demand: Demand) -> Reply {
         self.drop_expired_holders();
@@ -51,7 +59,13 @@ impl Call<'_> {
         Reply::Granted(self.token(demand))
     }
 
-    pub(crate) fn enqueue(&mut self, value: Name, demand: Demand, stamp: Tick) -> Reply {
+    pub(crate) fn enqueue(
+        &mut self,
+        value: Name,
+        demand: Demand,
+        stamp: Tick,
+        inheritance: Option<Inheritance>,
+    ) -> Reply {
         self.drop_expired_holders();
         if !self.server.matches_kind(demand) {
             self.server.leave_queue(value);
@@ -67,7 +81,11 @@ impl Call<'_> {
             }
             return Reply::AlreadyGranted(self.token_for_holder(value, demand));
         }
-        self.upsert_waiter(value, demand, stamp);
+        let position = self.position_for(demand, inheritance);
+        self.upsert_waiter(value, demand, stamp, position);
+        if let Some(inheritance) = inheritance {
+            self.server.leave_queue(inheritance.predecessor);
+        }
         if self.fault != Fault::HeartbeatSkipsGrants
             && let Some(token) = self.pass_on(Some(value))
         {
@@ -240,7 +258,20 @@ impl Call<'_> {
         }
     }
 
-    fn upsert_waiter(&mut self, value: Name, demand: Demand, stamp: Tick) {
+    /// Returns where in the queue a new waiter joins.
+    fn position_for(&self, demand: Demand, inheritance: Option<Inheritance>) -> usize {
+        let queue = &self.server.queue;
+        let blocks_readers = demand == Demand::WRITER && self.server.fits(Demand::READER);
+        match inheritance {
+            Some(Inheritance { behind, .. }) if !blocks_readers => {
+                let ahead = queue.iter().position(|it| Some(it.value) == behind);
+                ahead.map_or(0, |at| at + 1)
+            }
+            _ => queue.len(),
+        }
+    }
+
+    fn upsert_waiter(&mut self, value: Name, demand: Demand, stamp: Tick, position: usize) {
         let place = QueueEntry {
             value,
             demand,
@@ -255,8 +286,8 @@ impl Call<'_> {
             }
             Some(at) => queue[at] = place,
             None => {
-                queue.push(place);
-                self.server.history.arrivals.push(value);
+                queue.insert(position, place);
+                self.server.history.arrivals.insert(position, value);
             }
         }
     }

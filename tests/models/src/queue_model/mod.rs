@@ -13,7 +13,7 @@
 //! * The clients, in `client.rs`. Each performs one acquisition, from the first attempt (or the
 //!   heartbeat that precedes it) through grants, renewals, keeping and a downgrade to the release.
 //!   A client may also give up, even while a grant is in flight, in which case the grant is passed
-//!   on.
+//!   on. Its successor may then remove it from the queue, and join ahead of the first waiter.
 //! * Time, in ticks. Leases expire both on the server and by the holder's own clock, waiters die,
 //!   and the queue expires.
 //! * An *unreliable* network, for safety. Requests and messages arrive at any time, in any order
@@ -40,6 +40,7 @@
 //! * Ordering for callers that do not wait in the queue. An attempt may take a mutex that expired
 //!   or was deleted ahead of its waiters. (A release never leaves the mutex free for that to
 //!   happen.)
+//! * Which calls inherit a place, and how large their head start is (K13).
 //! * More dead waiters or expired holders than one call removes, running out of memory, and server
 //!   restarts. `force_release` and `hold_at_least` are compared with the scripts, but are not part
 //!   of the search.

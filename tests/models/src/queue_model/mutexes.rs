@@ -7,6 +7,13 @@ use super::{assert_finds_violations, check, depth, fault_tests, stuck};
 
 const TWO: &[Role] = &[Role::MUTEX; 2];
 const THREE: &[Role] = &[Role::MUTEX; 3];
+/// A client that waits until it has the lock, and then releases it.
+const PATIENT: Role = Role {
+    keeps: false,
+    cancels: false,
+    ..Role::MUTEX
+};
+const WITH_SUCCESSOR: &[Role] = &[PATIENT, PATIENT.cancelling(), PATIENT.inheriting()];
 
 const UNRELIABLE: Setup = Setup {
     roles: TWO,
@@ -113,6 +120,24 @@ fn delays_stay_bounded_if_grant_messages_arrive_immediately() {
         network: Network::Timely {
             instant_messages: true,
         },
+        ..TIMELY
+    });
+}
+
+#[test]
+fn p1_invariants_hold_if_a_successor_joins_ahead_of_the_first_waiter() {
+    check(Setup {
+        roles: WITH_SUCCESSOR,
+        has_foreign_client: true,
+        ..Setup::SMALL
+    });
+}
+
+#[test]
+fn p11_an_expiry_or_a_deletion_is_noticed_if_a_successor_joins_ahead_of_the_first_waiter() {
+    check(Setup {
+        roles: WITH_SUCCESSOR,
+        failures: 1,
         ..TIMELY
     });
 }

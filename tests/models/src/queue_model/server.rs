@@ -72,7 +72,7 @@ pub(crate) struct Server {
 /// Bookkeeping that exists only in the model, and is used to check the scripts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct History {
-    /// The waiters, in the order in which their first heartbeats ran.
+    /// The waiters, in the order in which their first heartbeats ran, less any head start.
     pub(crate) arrivals: Vec<Name>,
     /// The largest fencing token issued so far.
     pub(crate) max_token: Token,

@@ -14,6 +14,8 @@ pub(crate) struct Role {
     pub(crate) keeps: bool,
     /// The client may cancel before it holds the lock.
     pub(crate) cancels: bool,
+    /// The client joins at the front of the queue if another client has already finished.
+    pub(crate) inherits: bool,
 }
 
 impl Role {
@@ -46,10 +48,18 @@ impl Role {
             downgrades: false,
             keeps: false,
             cancels: false,
+            inherits: false,
         }
     }
 
-    const fn cancelling(self) -> Self {
+    pub(crate) const fn inheriting(self) -> Self {
+        Self {
+            inherits: true,
+            ..self
+        }
+    }
+
+    pub(crate) const fn cancelling(self) -> Self {
         Self {
             cancels: true,
             ..self

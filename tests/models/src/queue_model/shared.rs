@@ -71,6 +71,27 @@ fn p1_invariants_hold_for_a_writer_that_keeps_its_lease_with_more_in_flight() {
 }
 
 #[test]
+fn p1_invariants_hold_if_a_successor_joins_ahead_of_the_first_waiter() {
+    const WRITERS: &[Role] = &[
+        Role::READER,
+        Role::CANCELLING_WRITER,
+        Role::WRITER.inheriting(),
+    ];
+    const SEMAPHORE: &[Role] = &[
+        Role::TWO_PERMITS,
+        Role::CANCELLING_PERMIT,
+        Role::PERMIT.inheriting(),
+    ];
+    for roles in [WRITERS, SEMAPHORE] {
+        check(Setup {
+            roles,
+            failures: 0,
+            ..Setup::SMALL
+        });
+    }
+}
+
+#[test]
 fn p9_invariants_hold_if_one_of_three_clients_crashes() {
     for roles in [READERS.roles, PERMITS.roles] {
         check(Setup {

@@ -1,6 +1,6 @@
 //! The complete state of the model: the server, the clients and everything in flight between them.
 
-use super::calls::Call;
+use super::calls::{Call, Inheritance};
 use super::client::{Client, Phase, Request, Script};
 use super::server::{FOREIGN_CLIENT, Message, Name, Server, Tick};
 use super::setup::Setup;
@@ -128,7 +128,21 @@ impl World {
             .remove(at.expect("the message should be in flight"));
     }
 
+    /// Returns the place that a client's heartbeat asks for. This is more generous than the crate,
+    /// which only asks in the first heartbeat, and only if the predecessor was not granted the lock.
+    fn inheritance(&self, name: Name, setup: &Setup) -> Option<Inheritance> {
+        let mut others = self.names().filter(|&other| other != name);
+        let predecessor = others.find(|&other| self.phase(other) == Phase::Done)?;
+        setup.roles[usize::from(name)]
+            .inherits
+            .then_some(Inheritance {
+                predecessor,
+                behind: None,
+            })
+    }
+
     pub(crate) fn run(&mut self, request: Request, reply_arrives: bool, setup: &Setup) {
+        let inheritance = self.inheritance(request.from, setup);
         let mut call = Call {
             server: &mut self.server,
             fault: setup.fault,
@@ -140,7 +154,7 @@ impl World {
         let demand = setup.roles[usize::from(name)].demand;
         let reply = match request.script {
             Script::Acquire => call.acquire(name, demand),
-            Script::Enqueue => call.enqueue(name, demand, request.age),
+            Script::Enqueue => call.enqueue(name, demand, request.age, inheritance),
             Script::Keep => call.keep(name, demand),
             Script::Leave => call.leave(name),
             Script::Release => call.release(name, demand),

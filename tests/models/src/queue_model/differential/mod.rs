@@ -15,7 +15,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner};
 use redis::{Connection, PubSub};
 
-use super::calls::Call;
+use super::calls::{Call, Inheritance};
 use super::fault::Fault;
 use super::server::{Demand, Message, Name, Reply, Server, Tick, Token};
 use real::Real;
@@ -37,7 +37,7 @@ const CHANNEL: &str = "redlease:tie";
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Acquire(Name),
-    Enqueue(Name),
+    Enqueue(Name, Option<Inheritance>),
     Renew(Name),
     Release(Name),
     Leave(Name),
@@ -76,9 +76,15 @@ fn shared() -> impl Strategy<Value = Vec<Demand>> {
 
 fn step() -> impl Strategy<Value = Step> {
     let name = || 0..5_u8;
+    let inheritance =
+        (name(), proptest::option::of(name())).prop_map(|(predecessor, behind)| Inheritance {
+            predecessor,
+            behind,
+        });
     prop_oneof![
         4 => name().prop_map(Step::Acquire),
-        8 => name().prop_map(Step::Enqueue),
+        8 => name().prop_map(|name| Step::Enqueue(name, None)),
+        4 => (name(), inheritance).prop_map(|(name, it)| Step::Enqueue(name, Some(it))),
         2 => name().prop_map(Step::Renew),
         4 => name().prop_map(Step::Release),
         2 => name().prop_map(Step::Leave),
@@ -143,9 +149,9 @@ impl Model {
         let demand = |name: Name| self.run.demands[usize::from(name)];
         let reply = match step {
             Step::Acquire(name) => call.acquire(name, demand(name)),
-            Step::Enqueue(name) => {
+            Step::Enqueue(name, inheritance) => {
                 self.quiet = 0;
-                call.enqueue(name, demand(name), 0)
+                call.enqueue(name, demand(name), 0, inheritance)
             }
             Step::Renew(name) => call.renew(name, demand(name)),
             Step::Release(name) => call.release(name, demand(name)),
@@ -192,6 +198,17 @@ impl Model {
 fn is_allowed(step: Step, model: &Model) -> bool {
     let demand = |name: Name| model.run.demands[usize::from(name)];
     match step {
+        Step::Enqueue(
+            name,
+            Some(Inheritance {
+                predecessor,
+                behind,
+            }),
+        ) => {
+            // The model and the scripts remove dead waiters at different times.
+            let can_follow = |ahead| !demand(name).is_mutex() && model.server.is_live_waiter(ahead);
+            predecessor != name && behind.is_none_or(can_follow)
+        }
         Step::Downgrade(name) => demand(name) == Demand::WRITER,
         Step::Keep(name) => {
             let holder = model.server.holder(name);
@@ -218,6 +235,9 @@ fn difference(
             steps.push(step);
             expected.push((reply, messages, model.state()));
         }
+    }
+    if steps.is_empty() {
+        return Some(Ok(()));
     }
     let start = Instant::now();
     let observed = Real::new(connection, channel, key, run).run(&steps);

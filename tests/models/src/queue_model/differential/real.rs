@@ -11,6 +11,16 @@ use redis::{Cmd, Connection, FromRedisValue, PubSub, RedisResult, Value};
 use super::{CHANNEL, Demand, Message, Name, RETIRED, Reply, Run, State, Step, TICK, Tick, Token};
 
 const END: &str = "end";
+/// A minute in microseconds, which is enough to get to the front of the queue.
+const HEAD_START: &str = "60000000";
+
+/// Moves the waiters' arrivals into the last second and spaces them out, keeping their order. This
+/// leaves room for a waiter that inherits a place.
+const SPACE_OUT: &str = "
+local start = (redis.call('TIME')[1] - 1) * 1000000
+for i, value in ipairs(redis.call('ZRANGE', KEYS[3], 0, -1)) do
+  redis.call('ZADD', KEYS[3], string.format('%.0f', start + 10 * i), value)
+end";
 
 /// Moves all timestamps `ARGV[1]` ms into the past.
 const ADVANCE: &str = "
@@ -162,10 +172,14 @@ impl<'a, 'b> Real<'a, 'b> {
                 let all = [value(name), texts(&[ttl, floor]), fences, demand(name)];
                 ("acquire", all.concat())
             }
-            Step::Enqueue(name) => {
+            Step::Enqueue(name, inheritance) => {
+                let place = inheritance.map_or_else(Vec::new, |it| {
+                    let behind = it.behind.map(|ahead| self.value(ahead)).unwrap_or_default();
+                    vec![HEAD_START.to_owned(), self.value(it.predecessor), behind]
+                });
                 let stamp = self.ticks.to_string();
                 let first = texts(&[floor, life, ttl, "1", &stamp]);
-                let all = [value(name), first, demand(name), texts(&[CHANNEL])];
+                let all = [value(name), first, demand(name), texts(&[CHANNEL]), place];
                 ("enqueue", all.concat())
             }
             Step::Renew(name) => ("renew", [value(name), texts(&[ttl])].concat()),
@@ -236,6 +250,9 @@ impl<'a, 'b> Real<'a, 'b> {
         let floor = since_epoch.as_micros() as u64;
         let mut all = redis::pipe();
         for &step in steps {
+            if let Step::Enqueue(_, Some(_)) = step {
+                all.add_command(self.eval(SPACE_OUT, &[])).ignore();
+            }
             all.add_command(self.request(step, floor));
             all.cmd("PUBLISH").arg(CHANNEL).arg(END).ignore();
             all.add_command(self.eval(STATE, &[]));
@@ -334,17 +351,17 @@ impl<'a, 'b> Real<'a, 'b> {
                 self.tokens.insert(floor);
                 Reply::Granted(self.token(floor))
             }
-            (Step::Acquire(_) | Step::Enqueue(_) | Step::Keep(_), &[1, fence]) => {
+            (Step::Acquire(_) | Step::Enqueue(..) | Step::Keep(_), &[1, fence]) => {
                 Reply::Granted(token(fence))
             }
             // 4 is the reply to a writer that has been downgraded since. The crate never reads it.
             (Step::Acquire(_), &[4, fence]) => Reply::Granted(token(fence)),
-            (Step::Enqueue(_), &[2 | 4, fence]) => Reply::AlreadyGranted(token(fence)),
+            (Step::Enqueue(..), &[2 | 4, fence]) => Reply::AlreadyGranted(token(fence)),
             (Step::Acquire(_), &[0, remaining]) => Reply::Waiting {
                 is_first: false,
                 remaining: whole_ticks(remaining),
             },
-            (Step::Enqueue(_), &[0, first, remaining, _]) => Reply::Waiting {
+            (Step::Enqueue(..), &[0, first, remaining, _]) => Reply::Waiting {
                 is_first: first == 1,
                 remaining: whole_ticks(remaining),
             },
