@@ -206,8 +206,7 @@ impl<'a> Contender<'a> {
     /// Tries to acquire the lock, retrying until the server replies. If the lock is taken, waits in
     /// the queue in Redis.
     async fn contend(&mut self) -> Result<Option<SingleKeyLock>, Error> {
-        // Skip the first attempt if the key was recently contended, because it would probably fail.
-        if self.is_last_attempt() || !self.core.table.was_contended(self.state()) {
+        if !self.goes_straight_to_queue() {
             if let Some(lock) = self.attempt_with_retries().await? {
                 return Ok(Some(lock));
             }
@@ -220,6 +219,21 @@ impl<'a> Contender<'a> {
             Some(lock) => Ok(Some(lock)),
             None => self.give_up().await,
         }
+    }
+
+    /// Returns whether to skip the first attempt, which would probably fail if the key was recently
+    /// contended.
+    fn goes_straight_to_queue(&self) -> bool {
+        // In a backlog, many calls only get their turn as their time runs out. On a quorum, their
+        // attempts would take the votes that a nominated waiter is about to ask for, so they send
+        // one heartbeat instead.
+        let is_in_quorum_backlog = || {
+            self.wait.end().is_some()
+                && self.core.backend.voting().is_some()
+                && self.state().has_waiters()
+        };
+        (!self.is_last_attempt() || is_in_quorum_backlog())
+            && self.core.table.was_contended(self.state())
     }
 
     /// Tries to acquire the lock, retrying until the server replies. Returns `None` if it is taken.

@@ -219,3 +219,27 @@ async fn p11_a_stale_key_is_noticed_although_each_first_waiter_is_cancelled() {
         "the next call must join the queue, instead of competing with a nominated waiter"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn p11_an_expired_call_in_a_backlog_does_not_take_the_votes_of_a_nominated_waiter() {
+    let servers = quorum_servers(3);
+    let (service, rival) = join(Process::new(&servers), Process::new(&servers)).await;
+    let earlier = rival.lock().await;
+    let (held, ()) = join(service.lock(), async {
+        sleep(HOLD).await;
+        earlier.release().await.unwrap();
+    })
+    .await;
+    let mut nominated = pin!(rival.lock());
+    assert!(timeout(HOLD, &mut nominated).await.is_err());
+    let mut expired = pin!(service.acquire(Wait::Until(Instant::now() + HOLD)));
+    let mut next = pin!(service.lock());
+    poll_times(join(&mut expired, &mut next), 1).await;
+    held.release().await.unwrap();
+    sleep(2 * HOLD).await;
+    assert!(
+        expired.await.unwrap().is_none(),
+        "P11: the rival must get the next turn"
+    );
+    nominated.await;
+}
