@@ -42,7 +42,8 @@ impl Kind {
         }
     }
 
-    /// Returns how many contenders a process can have in the queue.
+    /// Returns how many contenders a process can have in the queue. A process whose calls time out
+    /// only keeps one place, so it is compared with one of its rival's contenders.
     fn contenders(self, process: Behaviour) -> u32 {
         match (self, process.calls) {
             (Self::Permit(limit), Calls::Loops(tasks)) => limit.min(tasks),
