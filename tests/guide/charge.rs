@@ -3,7 +3,9 @@ async fn charge(lock: Lock) -> Result<(), Error> {
     let task = tokio::spawn(async move {
         let charged = guard.run_until_lost(write_to_database()).await;
         // A failed release does not undo the charge, so it must not make the caller try again.
-        let _ = guard.unlock().await;
+        if let Err(error) = guard.unlock().await {
+            eprintln!("unlocking failed: {error}");
+        }
         charged
     });
     Ok(task.await??) // cancelling this does not cancel the task

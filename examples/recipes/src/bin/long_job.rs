@@ -69,10 +69,12 @@ async fn import(locker: &Locker, stop: &CancellationToken) -> Result<()> {
     }
     let took = started.elapsed();
     ensure!(took > TTL, "the import took no longer than the TTL");
+    // Failing here would make a scheduler repeat the import.
     match guard.unlock().await {
         Ok(()) => {}
-        Err(Error::Lost(lost)) => bail!("all rows were imported, but check for duplicates: {lost}"),
-        // Failing here would make a scheduler repeat the import. The lock expires after its TTL.
+        Err(Error::Lost(lost)) => {
+            eprintln!("all rows were imported, but check for duplicates: {lost}")
+        }
         Err(error) => eprintln!("all rows were imported, but unlocking failed: {error}"),
     }
     println!("Done: the lock was held for {took:.1?}, with a TTL of {TTL:?}.");
