@@ -18,12 +18,12 @@ use crate::sentinel::uses_master;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a builder whose subscriptions are not replaced on a busy machine.
-fn builder() -> Builder {
+pub(super) fn builder() -> Builder {
     let builder = Locker::builder().ttl(DAY).flush_timeout(Duration::ZERO);
     builder.command_timeout(DEADLINE).outage_limit(DEADLINE)
 }
 
-fn ports(servers: &[Server]) -> impl Iterator<Item = u16> {
+pub(super) fn ports(servers: &[Server]) -> impl Iterator<Item = u16> {
     servers.iter().map(|server| server.port)
 }
 
@@ -46,7 +46,7 @@ pub(crate) async fn until_found(sentinels: &[Server], lockers: usize) {
 }
 
 /// Connects through an address that leads to each of the sentinels in turn.
-async fn connect(builder: Builder, sentinels: &[Server]) -> (Locker, Proxy) {
+pub(super) async fn connect(builder: Builder, sentinels: &[Server]) -> (Locker, Proxy) {
     let address = Proxy::in_front_of(sentinels[0].port);
     address.balance(ports(sentinels));
     let locker = builder.sentinel([address.url()], MASTER).await.unwrap();
@@ -56,17 +56,21 @@ async fn connect(builder: Builder, sentinels: &[Server]) -> (Locker, Proxy) {
 
 /// Waits until the address has had no new connection for longer than a quick search ever pauses.
 async fn until_quiet(address: &Proxy) {
+    until_quiet_for(address, 2 * SECOND).await;
+}
+
+pub(super) async fn until_quiet_for(address: &Proxy, time: Duration) {
     let mut last = (address.accepted(), Instant::now());
     eventually("the locker stops connecting", || {
         if address.accepted() != last.0 {
             last = (address.accepted(), Instant::now());
         }
-        last.1.elapsed() > 2 * SECOND
+        last.1.elapsed() > time
     })
     .await;
 }
 
-async fn until_connections(address: &Proxy, count: usize) {
+pub(super) async fn until_connections(address: &Proxy, count: usize) {
     let expected = address.accepted() + count;
     eventually("the locker keeps connecting", || {
         address.accepted() >= expected
@@ -75,14 +79,14 @@ async fn until_connections(address: &Proxy, count: usize) {
 }
 
 /// Makes a sentinel switch to `master`, as if another sentinel had led a failover.
-fn announce(sentinel: &Server, master: &Server, epoch: u32) {
+pub(super) fn announce(sentinel: &Server, master: &Server, epoch: u32) {
     let (id, port) = ("a".repeat(40), master.port);
     let hello = format!("127.0.0.1,1,{id},{epoch},{MASTER},127.0.0.1,{port},{epoch}");
     sentinel.command::<()>(&["PUBLISH", "__sentinel__:hello", &hello]);
 }
 
 /// Starts a master through which sentinels cannot meet, so that they do not learn from each other.
-fn isolating_master() -> Server {
+pub(super) fn isolating_master() -> Server {
     Server::with(&["--rename-command", "PUBLISH", ""])
 }
 
@@ -202,6 +206,24 @@ async fn the_search_ignores_dead_sentinels_and_resumes_when_they_return() {
     until_connections(&address, 15).await;
     address.balance(ports(&set.sentinels));
     until_found(&set.sentinels, 1).await;
+}
+
+#[tokio::test]
+async fn the_only_listed_sentinel_is_not_flooded_when_another_one_stops() {
+    let mut set = Sentinels::with(&SentinelOptions {
+        replicas: 0,
+        ..SentinelOptions::default()
+    });
+    let (_locker, address) = connect(builder(), &set.sentinels[..1]).await;
+    set.sentinels[1].kill();
+    eventually("the listed sentinel misses the other one", || {
+        let reply = set.sentinels[0].query::<String>(&["SENTINEL", "CKQUORUM", MASTER]);
+        reply.is_ok_and(|reply| reply.starts_with("OK 2"))
+    })
+    .await;
+    until_quiet(&address).await;
+    let count = address.accepted();
+    assert!(count < 20, "the locker opened {count} connections");
 }
 
 #[tokio::test]

@@ -64,7 +64,7 @@ pub(super) async fn run(sentinels: &Arc<Sentinels>) {
         if search.prompt_peers.swap(heard, Ordering::Relaxed) > heard {
             pace.restart();
         }
-        pace.observe(peers.len(), up);
+        pace.observe(peers.len(), heard, up);
         let is_complete = up.is_some_and(|up| heard >= up);
         if is_complete {
             // The late ones have been replaced, or the others consider them down.
@@ -113,10 +113,11 @@ fn is_unsupported(error: &QueryError) -> bool {
 }
 
 /// Decides when to connect again. The address may never lead to the missing sentinels, so we back
-/// off unless something has changed recently.
+/// off unless it has led to several, and something has changed recently.
 struct Pace {
     next_attempt: Instant,
     backoff: Backoff,
+    /// When the numbers below last changed, or `None` until two peers have been prompt at once.
     changed_at: Option<Instant>,
     /// The number of peers, including late ones. A slow reply is no sign of a new sentinel.
     peers: usize,
@@ -135,14 +136,21 @@ impl Pace {
         }
     }
 
-    fn observe(&mut self, peers: usize, up: Option<usize>) {
+    fn observe(&mut self, peers: usize, prompt: usize, up: Option<usize>) {
         let up = up.or(self.up);
-        if (peers, up) != (self.peers, self.up) {
-            // Finding the first sentinel is no sign that the address leads to any other.
-            self.changed_at = self.up.map(|_| Instant::now());
-            (self.peers, self.up) = (peers, up);
+        let starts_quick_period = match self.changed_at {
+            Some(_) => (peers, up) != (self.peers, self.up),
+            // The address may belong to one real sentinel, which a quick search would flood. A late
+            // peer can be that same sentinel before a restart.
+            None => prompt > 1,
+        };
+        if starts_quick_period {
+            self.changed_at = Some(Instant::now());
+        }
+        if starts_quick_period || peers != self.peers {
             self.restart();
         }
+        (self.peers, self.up) = (peers, up);
     }
 
     fn restart(&mut self) {
@@ -171,7 +179,7 @@ mod tests {
         let end = Instant::now() + Duration::from_secs(seconds);
         let mut count = 0;
         loop {
-            pace.observe(peers, Some(up));
+            pace.observe(peers, peers, Some(up));
             sleep_until(pace.next_attempt.min(end)).await;
             if Instant::now() >= end {
                 return count;
@@ -190,10 +198,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn changes_do_not_speed_up_the_search_of_an_address_with_one_sentinel() {
+        fastrand::seed(1);
+        let mut pace = Pace::new();
+        pace.observe(1, 1, Some(3));
+        // The sentinel has restarted with a new ID, and our old subscription is late.
+        pace.observe(2, 1, Some(3));
+        assert!(attempts(&mut pace, 1, 3, 60).await < 16);
+        for up in [2, 3] {
+            assert!(attempts(&mut pace, 1, up, 60).await <= 4);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn the_search_is_quick_for_two_minutes_after_each_change() {
         fastrand::seed(1);
         let mut pace = Pace::new();
-        pace.observe(1, Some(3));
+        pace.observe(1, 1, Some(3));
         for (peers, up) in [(2, 3), (2, 4), (1, 4)] {
             assert!(attempts(&mut pace, peers, up, 1).await >= 10);
             assert!((200..300).contains(&attempts(&mut pace, peers, up, 119).await));
