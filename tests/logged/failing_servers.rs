@@ -335,7 +335,9 @@ async fn a_failing_sentinel_is_reported_until_it_recovers() {
         until_logged(&link.server(), RECOVERED).await;
         assert_eq!(logs::count(&link.server(), FAILING), 1);
     }
-    for healthy in [without_subscribe.server(), address(&set.sentinels[1])] {
-        assert_eq!(logs::server_lines(&healthy, "WARN"), [""; 0]);
-    }
+    let healthy = address(&set.sentinels[1]);
+    assert_eq!(logs::server_lines(&healthy, "WARN"), [""; 0]);
+    let mut warnings = logs::server_lines(&without_subscribe.server(), "WARN");
+    warnings.retain(|line| !line.contains("sentinel_search_refused"));
+    assert_eq!(warnings, [""; 0]);
 }

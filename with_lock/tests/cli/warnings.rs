@@ -1,6 +1,6 @@
 //! Warnings from the library, and runs that would deadlock on their own lock.
 
-use testkit::{Server, Servers};
+use testkit::{MASTER, Proxy, Sentinels, Server, Servers};
 
 use crate::common::{PROGRAM, ask, end_of, keys_left, run, with_lock};
 use crate::failures::check;
@@ -57,6 +57,20 @@ fn a_quorum_server_that_is_down_is_only_shown_on_request() {
     let stderr = stderr_of("-v job -- true");
     let warning = format!("without one of the listed servers; server={}", addresses[2]);
     assert_eq!(stderr.matches(&warning).count(), 1, "{stderr}");
+}
+
+#[test]
+fn a_refused_search_for_sentinels_is_only_shown_on_request() {
+    let set = Sentinels::start();
+    let address = Proxy::in_front_of(set.sentinels[0].port);
+    address.refuse_hello();
+    let url = format!("redis+sentinel://{}/{MASTER}", address.server());
+    let stderr_of = |line| end_of(with_lock(&set.servers[0], line).env("REDIS_URL", &url)).stderr;
+    // Exiting does not wait for the search, so a run can end before the warning.
+    testkit::eventually_blocking("a verbose run shows the warning", || {
+        assert_eq!(stderr_of("job -- sleep 0.5"), "");
+        stderr_of("-v job -- sleep 0.5").contains("warning: cannot search")
+    });
 }
 
 #[test]

@@ -20,6 +20,7 @@ use crate::backend::redis::sentinel::Sentinels;
 use crate::backend::redis::sentinel::client::QueryError;
 use crate::backend::redis::sentinel::listen::is_refusal;
 use crate::backend::redis::sentinel::peer::{Candidate, Peer, Status};
+use crate::telemetry::events::{emit, event};
 use crate::util::backoff::{Backoff, jittered};
 
 /// The limits for the pause between two connections.
@@ -78,8 +79,11 @@ pub(super) async fn run(sentinels: &Arc<Sentinels>) {
         }
         let outcome = add_peer(sentinels, &mut peers).await;
         // Once a sentinel has accepted us, one that is configured differently must not end the search.
-        if pace.up.is_none() && outcome.is_err_and(|error| is_unsupported(&error)) {
-            return;
+        if let Err(cause) = outcome
+            && pace.up.is_none()
+            && is_unsupported(&cause)
+        {
+            return report_refusal(Arc::clone(&address.name), cause);
         }
         pace.on_attempt();
     }
@@ -110,6 +114,18 @@ async fn add_peer(sentinels: &Arc<Sentinels>, peers: &mut Vec<Peer>) -> Result<(
 fn is_unsupported(error: &QueryError) -> bool {
     matches!(error, QueryError::Redis(error)
         if is_refusal(error) || Resp3Refusal::of(error) == Some(Resp3Refusal::Known))
+}
+
+fn report_refusal(server: Arc<str>, cause: QueryError) {
+    emit(move || {
+        event!(
+            warn,
+            "sentinel_search_refused",
+            %server,
+            %cause,
+            "cannot search the address for other sentinels, so a failover may be noticed late"
+        );
+    });
 }
 
 /// Decides when to connect again. The address may never lead to the missing sentinels, so we back
