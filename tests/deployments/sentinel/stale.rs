@@ -16,7 +16,7 @@ pub(crate) fn sentinel_of(master: &Server, epoch: u32) -> Server {
 }
 
 /// Closes the locker's connections to the master, which makes it query the sentinels again.
-async fn reconnect(master: &Server) {
+pub(super) async fn reconnect(master: &Server) {
     // The sentinels' reply is cached for 100 ms.
     tokio::time::sleep(Duration::from_millis(150)).await;
     for kind in ["normal", "pubsub"] {

@@ -326,6 +326,22 @@ impl Sentinels {
     }
 }
 
+impl Server {
+    /// Replaces a sentinel with a new one on the same port, which monitors nothing.
+    pub fn recreate_sentinel(&mut self) {
+        self.kill();
+        fs::write(self.folder().join(CONFIGURATION), "")
+            .expect("emptying the sentinel's configuration should succeed");
+        self.restart();
+    }
+
+    /// Makes a sentinel monitor `master`, with a quorum of 2.
+    pub fn monitor(&self, master: &Self) {
+        let port = master.announced_port().to_string();
+        self.command(&["SENTINEL", "MONITOR", MASTER, "127.0.0.1", &port, "2"])
+    }
+}
+
 /// Returns the ID that a sentinel saved when it started. Redis 6.0 has no `SENTINEL MYID`.
 fn id_of(sentinel: &Server) -> String {
     let saved = fs::read_to_string(sentinel.folder().join(CONFIGURATION))

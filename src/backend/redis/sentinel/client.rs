@@ -53,8 +53,8 @@ pub(super) struct Sentinel {
     was_reached: AtomicBool,
     /// The outcomes of the queries for the master.
     pub(super) health: ServerHealth,
-    /// Whether subscribing has failed since the last query.
-    has_failed_subscription: AtomicBool,
+    /// Whether the sentinel needs a check, because it may be down or may have been replaced.
+    is_suspect: AtomicBool,
     /// Set once a reply with an epoch suggests that this is not the master's only sentinel.
     pub(super) has_peers: SetOnce<()>,
 }
@@ -113,7 +113,7 @@ impl Sentinel {
             lookups: Lookups::new(&options.resolver),
             is_unresponsive: AtomicBool::new(false),
             was_reached: AtomicBool::new(false),
-            has_failed_subscription: AtomicBool::new(false),
+            is_suspect: AtomicBool::new(false),
             has_peers: SetOnce::new(),
         }
     }
@@ -130,21 +130,23 @@ impl Sentinel {
         self.is_unresponsive.store(false, Ordering::Relaxed);
     }
 
-    pub(super) fn on_failed_subscription(&self) {
-        self.has_failed_subscription.store(true, Ordering::Relaxed);
+    pub(super) fn mark_suspect(&self) {
+        self.is_suspect.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether the last query or the subscription has failed.
-    pub(super) fn is_suspect(&self) -> bool {
-        self.has_failed_subscription.load(Ordering::Relaxed) || self.health.has_just_failed()
+    /// Returns whether the sentinel has been marked as suspect since the last call.
+    pub(super) fn take_suspicion(&self) -> bool {
+        self.is_suspect.swap(false, Ordering::Relaxed)
     }
 
     /// Records the outcome of a query in the sentinel's health.
     pub(super) fn record(&self, outcome: Result<(), &QueryError>) {
-        self.has_failed_subscription.store(false, Ordering::Relaxed);
         let report = match outcome {
             Ok(()) => self.health.on_success(Access::Read),
-            Err(error) => self.health.on_failure(Access::Read, &error.to_fault(self)),
+            Err(error) => {
+                self.mark_suspect();
+                self.health.on_failure(Access::Read, &error.to_fault(self))
+            }
         };
         if let Some(report) = report {
             report.send();

@@ -34,6 +34,9 @@ const FIRST_LISTEN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_LISTEN_PAUSE: Duration = Duration::from_secs(1);
 /// How often to query a sentinel that seems to have failed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The backoff that is added to this interval while the sentinel replies in another epoch.
+const FIRST_DISAGREEMENT_PAUSE: Duration = Duration::from_millis(500);
+const MAX_DISAGREEMENT_PAUSE: Duration = Duration::from_secs(30);
 /// How long to wait for a sentinel that may be slow. A query needs a new connection, so it takes
 /// several round trips.
 const PATIENT_QUERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -107,6 +110,7 @@ async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
         subscription
             .read(sentinels, ping_timeout, on_prompt_reply)
             .await;
+        sentinel.mark_suspect();
         let replacement = async {
             sleep(pauses.next()).await;
             subscribe(sentinels, sentinel, &mut pauses).await
@@ -119,18 +123,29 @@ async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
     }
 }
 
-/// Keeps querying a sentinel whose subscription or last query has failed, so that its health stays
-/// up to date. Never returns.
+/// Keeps querying a sentinel after a subscription or a query has failed. This keeps its health up to
+/// date, and shows whether it has come back in another epoch. Never returns.
 ///
 /// Rounds are too rare for that. The subscription cannot stand in for them, because it needs
 /// optional permissions, and works even on a sentinel that does not know the master.
 async fn check_while_suspect(sentinels: &Sentinels, sentinel: &Sentinel) {
+    let mut pauses = Backoff::new(FIRST_DISAGREEMENT_PAUSE, MAX_DISAGREEMENT_PAUSE);
     loop {
         sleep(CHECK_INTERVAL).await;
-        if sentinel.is_suspect() {
-            let deadline = Instant::now() + sentinels.command_timeout.max(CHECK_INTERVAL);
-            let query = sentinel.query_master(&sentinels.master_name, deadline);
-            sentinel.record(query.await.as_ref().map(drop));
+        if !sentinel.take_suspicion() {
+            pauses.reset();
+            continue;
+        }
+        let deadline = Instant::now() + sentinels.command_timeout.max(CHECK_INTERVAL);
+        let reply = sentinel
+            .query_master(&sentinels.master_name, deadline)
+            .await;
+        sentinel.record(reply.as_ref().map(drop));
+        if reply.is_ok_and(|reply| sentinels.is_epoch_in_doubt(&reply.address)) {
+            sentinels.hint.notify_one();
+            // The round may fail, or come before most of the sentinels know the master.
+            sentinel.mark_suspect();
+            sleep(pauses.next()).await;
         }
     }
 }
@@ -170,7 +185,7 @@ async fn subscribe(
             // The user is not allowed to subscribe. Fall back to polling by running a round after
             // each attempt.
             Err(QueryError::Redis(error)) if is_refusal(&error) => sentinels.hint.notify_one(),
-            Err(_) => sentinel.on_failed_subscription(),
+            Err(_) => sentinel.mark_suspect(),
         }
         sleep(pauses.next()).await;
     }

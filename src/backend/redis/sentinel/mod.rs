@@ -155,6 +155,21 @@ impl Sentinels {
         self.known.lock().as_ref()?.master.epoch
     }
 
+    /// Returns whether the reply of a sentinel that had failed calls for a round, because we may have
+    /// missed a failover, or the sentinels may have been recreated.
+    fn is_epoch_in_doubt(&self, named: &MasterAddress) -> bool {
+        let named = self.master_at(named);
+        let known = self.known.lock();
+        let Some(known) = known.as_ref() else {
+            return false;
+        };
+        let (Some(theirs), Some(ours)) = (named.epoch, known.master.epoch) else {
+            return false;
+        };
+        // Behind one address, a single new sentinel could lower our epoch and let a stale one win.
+        !self.search.hears_epoch(ours) && (theirs > ours || (theirs < ours && known.is(&named)))
+    }
+
     /// Queries the sentinels for the master and returns the server to use.
     async fn query_master(self: &Arc<Self>, deadline: Instant) -> Result<FoundServer, Fault> {
         let began = Instant::now();

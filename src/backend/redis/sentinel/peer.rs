@@ -30,13 +30,20 @@ pub(super) struct Peer {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Status {
-    /// The last query was answered in time. The count includes the sentinel itself.
-    Prompt { sentinels_up: usize },
+    /// The last query was answered in time.
+    Prompt(PeerReply),
     /// The link may be dead, or too slow for a new subscription. In the latter case, this one is the
     /// only way to hear of a failover (M3).
     Late,
     /// The connection has failed, or the sentinel no longer monitors our master.
     Ended,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct PeerReply {
+    pub(super) epoch: Option<u64>,
+    /// How many sentinels the peer considers to be up, including itself.
+    pub(super) sentinels_up: usize,
 }
 
 impl Peer {
@@ -45,13 +52,13 @@ impl Peer {
     }
 
     pub(super) fn is_prompt(&self) -> bool {
-        self.sentinels_up().is_some()
+        self.prompt_reply().is_some()
     }
 
-    /// Returns how many sentinels this one considers to be up, if its last reply was prompt.
-    pub(super) fn sentinels_up(&self) -> Option<usize> {
+    /// Returns the last reply, if it was prompt.
+    pub(super) fn prompt_reply(&self) -> Option<PeerReply> {
         match self.status() {
-            Status::Prompt { sentinels_up } => Some(sentinels_up),
+            Status::Prompt(reply) => Some(reply),
             Status::Late | Status::Ended => None,
         }
     }
@@ -98,14 +105,14 @@ impl Candidate {
     /// because it may then belong to another deployment.
     pub(super) async fn subscribe(mut self) -> Result<Option<Peer>, QueryError> {
         let limit = self.sentinels.command_timeout;
-        let (master, sentinels_up) = within(limit, self.query()).await??;
+        let (master, reply) = within(limit, self.query()).await??;
         if !is_ours(&self.sentinels, &master) {
             return Ok(None);
         }
         for channel in CHANNELS {
             within(limit, self.connection.stream.subscribe(channel)).await??;
         }
-        let status = Arc::new(Mutex::new(Status::Prompt { sentinels_up }));
+        let status = Arc::new(Mutex::new(Status::Prompt(reply)));
         Ok(Some(Peer {
             run_id: self.run_id.clone(),
             status: Arc::clone(&status),
@@ -129,9 +136,7 @@ impl Candidate {
         loop {
             let mut query = pin!(self.query());
             let reply = match within(sentinels.command_timeout, &mut query).await {
-                Ok(reply) => reply.inspect(|&(_, sentinels_up)| {
-                    set_status(Status::Prompt { sentinels_up });
-                }),
+                Ok(reply) => reply.inspect(|&(_, reply)| set_status(Status::Prompt(reply))),
                 Err(_) => {
                     set_status(Status::Late);
                     query.await
@@ -146,8 +151,8 @@ impl Candidate {
         }
     }
 
-    /// Returns the sentinel's master, and how many sentinels it considers to be up.
-    async fn query(&self) -> Result<(Master, usize), QueryError> {
+    /// Returns the sentinel's master, and the part of its reply that the search needs.
+    async fn query(&self) -> Result<(Master, PeerReply), QueryError> {
         let name = &*self.sentinels.master_name;
         let mut pipeline = Pipeline::with_capacity(3);
         add_master_query(&mut pipeline, name);
@@ -160,7 +165,11 @@ impl Candidate {
         // A round can do without the epoch, but we would be denied it every second.
         let replies: RedisResult<Vec<_>> = replies.into_iter().map(Value::extract_error).collect();
         let named = self.sentinels.all[0].parse_master(replies?.into_iter(), Duration::ZERO)?;
-        Ok((self.sentinels.master_at(&named.address), sentinels_up))
+        let reply = PeerReply {
+            epoch: named.address.epoch,
+            sentinels_up,
+        };
+        Ok((self.sentinels.master_at(&named.address), reply))
     }
 }
 

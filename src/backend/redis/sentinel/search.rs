@@ -8,10 +8,11 @@
 //! We never connect to the addresses that the sentinels report for each other. Those may be behind
 //! NAT or missing from the certificate, or may now belong to a host that must not get the password.
 
+use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
@@ -38,13 +39,19 @@ pub(super) struct Search {
     pub(super) peer_changed: Notify,
     /// Notified when the ordinary subscription has been opened, which shows that an outage is over.
     pub(super) address_reached: Notify,
-    prompt_peers: AtomicUsize,
+    /// The epoch of each prompt peer.
+    epochs: Mutex<Vec<Option<u64>>>,
 }
 
 impl Search {
     /// Returns whether several of the current master's sentinels are replying.
     pub(super) fn hears_several(&self) -> bool {
-        self.prompt_peers.load(Ordering::Relaxed) > 1
+        self.epochs.lock().len() > 1
+    }
+
+    /// Returns whether a sentinel is replying in `epoch`.
+    pub(super) fn hears_epoch(&self, epoch: u64) -> bool {
+        self.epochs.lock().contains(&Some(epoch))
     }
 }
 
@@ -60,9 +67,12 @@ pub(super) async fn run(sentinels: &Arc<Sentinels>) {
     let mut pace = Pace::new();
     loop {
         peers.retain(|peer| peer.status() != Status::Ended);
-        let counts: Vec<_> = peers.iter().filter_map(Peer::sentinels_up).collect();
-        let (heard, up) = (counts.len(), counts.into_iter().max());
-        if search.prompt_peers.swap(heard, Ordering::Relaxed) > heard {
+        let prompt: Vec<_> = peers.iter().filter_map(Peer::prompt_reply).collect();
+        let heard = prompt.len();
+        let up = prompt.iter().map(|reply| reply.sentinels_up).max();
+        let epochs = prompt.iter().map(|reply| reply.epoch).collect();
+        if mem::replace(&mut *search.epochs.lock(), epochs).len() > heard {
+            address.mark_suspect();
             pace.restart();
         }
         pace.observe(peers.len(), heard, up);
