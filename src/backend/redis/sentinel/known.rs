@@ -1,4 +1,58 @@
 //! The master that a locker uses, and what it has heard about that master's replacement.
+//!
+//! # Terms
+//!
+//! * A sentinel names its master together with an *epoch*, which each failover raises. A lower epoch
+//!   than ours comes from a stale sentinel, or from recreated ones, which start again at zero. The
+//!   epoch is *unknown* if the user may not query it, and then counts as lower than any known one.
+//! * A *round* queries all listed addresses. Its *reply* is the answer with the highest epoch, or the
+//!   most common of those. A late answer with a higher epoch is another reply of the same round. A
+//!   reply has a *majority* if more than half of the listed addresses gave it.
+//! * If only one address is listed, it may be *shared* by several sentinels. Each round then reaches
+//!   just one of them, so every reply has a majority. A *peer* is a sentinel behind that address
+//!   that we stay connected to, and poll every second.
+//!
+//! # Invariants
+//!
+//! After the first reply, a locker changes its master in two cases only, E2 and E4.
+//!
+//! * **E1** Only a reply names a master. Announcements and peers never do. A reply is ignored if we
+//!   have already accepted one from a round that began later.
+//! * **E2** A reply in our epoch or a higher one is accepted. If it names another server, **we switch
+//!   immediately**.
+//! * **E3** A lower epoch never replaces a working master, because an old master may still grant
+//!   locks. If a majority names *our* master in a lower epoch, we accept that epoch, so that E2
+//!   applies to the next failover.
+//! * **E4** If a majority names *another* server in a lower epoch, it is our *fallback* until the next
+//!   reply. **We switch if connecting to our master fails** in that time.
+//!
+//! Behind a shared address, a majority may be one stale sentinel, so two rules restrict E3 and E4:
+//!
+//! * **E5** For [`TIME_TO_CATCH_UP`] after we have followed a failover, a lower epoch is put down to a
+//!   lagging sentinel. We neither accept it nor keep a fallback.
+//! * **E6** Our previous master only becomes the fallback after [`ROUNDS_FOR_MAJORITY`] replies have
+//!   named it since we last accepted one, and never while several peers are replying.
+//!
+//! A locker can also stop using its master before it knows a new one:
+//!
+//! * **E7** The announcement that our master has been replaced *blocks* it, which closes its
+//!   connections. That news may be outdated, so the reply of a round that began afterwards lifts the
+//!   block. Behind a shared address with known epochs, [`TIME_TO_CONFIRM`] must also have passed,
+//!   unless a reply has a higher epoch.
+//! * **E8** A peer that moves from our master to another one in a higher epoch also blocks it. For
+//!   [`REPORT_LIFETIME`] after each such report, no reply below that epoch lifts the block.
+//! * **E9** The start of a failover holds requests back until we switch, but for at most
+//!   `MAX_FAILOVER`.
+//!
+//! Finally, a locker does not get stuck:
+//!
+//! * **E10** Each new connection to the master and each new subscription to a listed address is
+//!   accompanied by a round. We start further rounds for E6 to E8, and if we may be out of date: a
+//!   sentinel that had failed gives an answer that would change our epoch, or the search only finds
+//!   sentinels with another master. A peer's poll starts none, except for E8.
+//! * **E11** Once all sentinels agree and the other servers are demoted, a locker that keeps trying
+//!   to connect uses their master after at most [`TIME_TO_CATCH_UP`] and [`ROUNDS_FOR_MAJORITY`]
+//!   further attempts.
 
 use std::mem;
 use std::sync::Arc;
@@ -18,7 +72,7 @@ pub(super) const TIME_TO_CONFIRM: Duration = Duration::from_millis(500);
 pub(super) const TIME_TO_CATCH_UP: Duration = Duration::from_secs(5);
 /// How long a peer's report of a later epoch counts. It repeats that report every second, but it may
 /// die before it has told the other sentinels.
-const REPORT_LIFETIME: Duration = Duration::from_secs(3);
+pub(super) const REPORT_LIFETIME: Duration = Duration::from_secs(3);
 /// The limits for the pause after a round that has not found an announced master.
 const MIN_ROUND_PAUSE: Duration = Duration::from_millis(10);
 const MAX_ROUND_PAUSE: Duration = Duration::from_secs(1);

@@ -173,14 +173,18 @@ impl Candidate {
     }
 }
 
-fn is_ours(sentinels: &Sentinels, master: &Master) -> bool {
+pub(super) fn is_ours(sentinels: &Sentinels, master: &Master) -> bool {
     let known = sentinels.known.lock();
     known.as_ref().is_some_and(|known| known.is(master))
 }
 
 /// Handles a peer that names a different master than ours. Returns `true` if a failover explains
 /// that, because either the peer or this locker has yet to catch up.
-fn tolerate_disagreement(sentinels: &Sentinels, agreed: &Master, named: &Master) -> bool {
+pub(super) fn tolerate_disagreement(
+    sentinels: &Sentinels,
+    agreed: &Master,
+    named: &Master,
+) -> bool {
     let mut guard = sentinels.known.lock();
     let Some(known) = guard.as_mut() else {
         return false;

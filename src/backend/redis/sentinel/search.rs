@@ -40,7 +40,7 @@ pub(super) struct Search {
     /// Notified when the ordinary subscription has been opened, which shows that an outage is over.
     pub(super) address_reached: Notify,
     /// The epoch of each prompt peer.
-    epochs: Mutex<Vec<Option<u64>>>,
+    pub(super) epochs: Mutex<Vec<Option<u64>>>,
 }
 
 impl Search {

@@ -1,5 +1,10 @@
 //! Tests how rounds and announcements change the known master, and how long finding it takes.
 
+mod history;
+mod invariants;
+mod steps;
+mod subject;
+
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use redis::{ConnectionAddr, IntoConnectionInfo};

@@ -1,0 +1,179 @@
+//! Runs generated steps, and records them so that an invariant can refer to the past.
+
+use std::thread;
+
+use tokio::time::Instant;
+
+use super::steps::{Generator, Named, Round, Step};
+use super::subject::{Effects, Subject, View};
+
+const HISTORIES: u64 = 2000;
+const STEPS: usize = 80;
+
+/// A step, its circumstances and its result.
+pub(super) struct Record {
+    pub(super) at: Instant,
+    pub(super) step: Step,
+    /// The step's reply, unless the locker has to ignore it.
+    pub(super) reply: Option<Round>,
+    pub(super) is_shared: bool,
+    pub(super) peers: Vec<Option<u64>>,
+    pub(super) before: View,
+    pub(super) after: View,
+    pub(super) effects: Effects,
+}
+
+impl Record {
+    pub(super) fn switches(&self) -> bool {
+        self.before.master.port != self.after.master.port
+    }
+
+    pub(super) fn accepts(&self) -> bool {
+        self.reply
+            .is_some_and(|reply| reply.named == self.after.master)
+    }
+
+    pub(super) fn falls_back(&self) -> bool {
+        self.switches() && self.reply.is_none()
+    }
+
+    pub(super) fn blocks(&self) -> bool {
+        !self.before.is_blocked && self.after.is_blocked
+    }
+
+    pub(super) fn lifts_block(&self) -> bool {
+        self.before.is_blocked && !self.after.is_blocked && !self.switches()
+    }
+
+    pub(super) fn round_began(&self) -> Instant {
+        self.at - self.reply.expect("the step should be a reply").took
+    }
+}
+
+/// A locker and everything that has happened to it. This is printed if a test fails.
+pub(super) struct History {
+    pub(super) generator: Generator,
+    pub(super) records: Vec<Record>,
+    seed: u64,
+    subject: Subject,
+}
+
+impl History {
+    pub(super) fn all() -> impl Iterator<Item = Self> {
+        (0..HISTORIES).map(Self::generate)
+    }
+
+    fn generate(seed: u64) -> Self {
+        let mut generator = Generator::new(seed);
+        let first = generator.round(Named {
+            port: 1,
+            epoch: Some(2),
+        });
+        let subject = Subject::new(generator.addresses);
+        let mut history = Self {
+            generator,
+            records: Vec::new(),
+            seed,
+            subject,
+        };
+        history.push(Step::Reply(first));
+        while history.records.len() < STEPS {
+            for step in history.generator.steps(history.view().master) {
+                history.push(step);
+            }
+        }
+        history
+    }
+
+    pub(super) fn view(&self) -> View {
+        self.subject
+            .view()
+            .expect("the first reply should name a master")
+    }
+
+    pub(super) fn push(&mut self, step: Step) -> Effects {
+        let effects = self.subject.apply(&step);
+        let (at, after, last) = (self.subject.now(), self.view(), self.records.last());
+        let before = last.map_or(after, |last| last.after);
+        let ours = before.master.epoch;
+        let reply = match step {
+            Step::Reply(round) => Some(round),
+            Step::PatientReply(round) if ours.is_some() && round.named.epoch > ours => Some(round),
+            _ => None,
+        };
+        let accepted = self.records.iter().rfind(|record| record.accepts());
+        let is_latest =
+            |round: &Round| accepted.is_none_or(|it| it.round_began() <= at - round.took);
+        self.records.push(Record {
+            at,
+            reply: reply.filter(is_latest),
+            is_shared: matches!(step, Step::AddressIsShared) || last.is_some_and(|it| it.is_shared),
+            peers: match &step {
+                Step::PeersChanged(epochs) => epochs.clone(),
+                _ => last.map(|last| last.peers.clone()).unwrap_or_default(),
+            },
+            step,
+            before,
+            after,
+            effects,
+        });
+        effects
+    }
+}
+
+impl Drop for History {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            eprintln!(
+                "seed {}, addresses: {:?}",
+                self.seed, self.generator.addresses
+            );
+            for record in &self.records {
+                eprintln!(
+                    "{:?}\n    {:?}\n    {:?}",
+                    record.step, record.effects, record.after
+                );
+            }
+        }
+    }
+}
+
+/// The records before a step.
+#[derive(Clone, Copy)]
+pub(super) struct Past<'a>(&'a [Record]);
+
+impl<'a> Past<'a> {
+    pub(super) fn last(self, matches: impl Fn(&Record) -> bool) -> Option<&'a Record> {
+        self.0.iter().rfind(|record| matches(record))
+    }
+
+    pub(super) fn last_reply(self) -> (&'a Record, Round) {
+        let record = self.last(|record| record.reply.is_some()).unwrap();
+        (record, record.reply.unwrap())
+    }
+
+    /// Returns the records after the last one that matches.
+    pub(super) fn since(self, matches: impl Fn(&Record) -> bool) -> Self {
+        Self(self.0.rsplit(matches).next().unwrap_or_default())
+    }
+
+    pub(super) fn count(self, matches: impl Fn(&Record) -> bool) -> usize {
+        self.0.iter().filter(|record| matches(record)).count()
+    }
+
+    pub(super) fn predecessor(self) -> Option<u16> {
+        Some(self.last(Record::switches)?.before.master.port)
+    }
+}
+
+/// Calls `check` for each step after the first reply, in every history.
+pub(super) fn for_each_step(check: impl Fn(&Record, Past<'_>)) {
+    for mut history in History::all() {
+        // Add the records back one by one, so that the printed history ends with the failed step.
+        for record in history.records.split_off(1) {
+            history.records.push(record);
+            let (record, past) = history.records.split_last().unwrap();
+            check(record, Past(past));
+        }
+    }
+}
