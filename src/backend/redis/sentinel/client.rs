@@ -1,6 +1,5 @@
-//! Queries individual sentinels, and picks the best reply when there are several.
+//! Queries individual sentinels.
 
-use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
@@ -15,7 +14,6 @@ use redis::{
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
-use crate::backend::fan_out::FanOut;
 use crate::backend::redis::connection::dial::{self, Dialled};
 use crate::backend::redis::connection::error_class::{
     fault_of, is_permanent_connect_error, reason_of,
@@ -25,6 +23,7 @@ use crate::backend::redis::pool::auth::explain_missing_colon;
 use crate::backend::redis::pool::lookups::{Lookups, Resolved};
 use crate::backend::redis::pool::scheme;
 use crate::backend::redis::pool::settings::ConnectOptions;
+use crate::backend::redis::sentinel::epoch::Epoch;
 use crate::backend::server_health::{Access, ServerHealth};
 use crate::backend::timeout::pause_aware_timeout;
 use crate::config::tls::{Handshake, Tls};
@@ -64,8 +63,7 @@ pub(super) struct Sentinel {
 pub(crate) struct MasterAddress {
     pub(super) host: String,
     pub(super) port: u16,
-    /// The configuration epoch, or `None` if the user is not allowed to query it.
-    pub(super) epoch: Option<u64>,
+    pub(super) epoch: Epoch,
 }
 
 /// The master reported by one sentinel, or chosen by a round.
@@ -78,9 +76,6 @@ pub(crate) struct ReportedMaster {
     /// How long the reply was delayed by a slow DNS lookup.
     pub(super) dns_delay: Duration,
 }
-
-/// The requests that were still pending when a round ended.
-pub(super) type OutstandingReplies = FanOut<Result<ReportedMaster, QueryError>>;
 
 /// The reason a sentinel did not report a master.
 #[derive(Debug, thiserror::Error)]
@@ -307,10 +302,10 @@ impl Sentinel {
         let state: HashMap<String, String> =
             redis::from_redis_value(next_reply()).unwrap_or_default();
         let number = |field| state.get(field)?.parse::<u64>().ok();
-        let epoch = number("config-epoch");
+        let epoch = number("config-epoch").map_or(Epoch::Unknown, Epoch::Known);
         // A sentinel that has just started has not met the others yet, but its quorum implies them.
         let is_alone = number("num-other-sentinels") == Some(0) && number("quorum") == Some(1);
-        if epoch.is_some() && !is_alone {
+        if epoch.is_known() && !is_alone {
             let _ = self.has_peers.set(());
         }
         let step = state.get("failover-state").map(String::as_str);
@@ -330,21 +325,8 @@ pub(super) fn add_master_query(pipeline: &mut Pipeline, master: &str) {
     }
 }
 
-/// Picks the reply with the highest epoch. If several replies have that epoch, the most common one
-/// wins.
-pub(super) fn best(named: Vec<(usize, ReportedMaster)>) -> Option<ReportedMaster> {
-    let replies = || named.iter().map(|(_, reply)| reply);
-    let votes =
-        |address: &MasterAddress| replies().filter(|other| other.address == *address).count();
-    let addresses = named.iter().map(|(number, reply)| (number, &reply.address));
-    let (_, address) = addresses
-        .max_by_key(|&(number, address)| (address.epoch, votes(address), Reverse(number)))?;
-    Some(ReportedMaster {
-        address: address.clone(),
-        votes: votes(address),
-        is_failing_over: replies().any(|reply| reply.is_failing_over && reply.address == *address),
-        dns_delay: replies().map(|reply| reply.dns_delay).max()?,
-    })
+pub(super) fn is_refusal(error: &RedisError) -> bool {
+    matches!(ServerError::parse(error), ServerError::NoPermission(_))
 }
 
 impl QueryError {
@@ -384,48 +366,5 @@ impl QueryError {
             Self::NotReached(fault) => fault.reason(),
             Self::TimedOut => None,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn named(port: u16, epoch: Option<u64>) -> MasterAddress {
-        MasterAddress {
-            host: "host".to_owned(),
-            port,
-            epoch,
-        }
-    }
-
-    fn best_of(replies: &[MasterAddress]) -> Option<u16> {
-        let replies = replies.iter().map(|address| ReportedMaster {
-            address: address.clone(),
-            votes: 1,
-            is_failing_over: false,
-            dns_delay: Duration::ZERO,
-        });
-        let replies = replies.enumerate().collect();
-        best(replies).map(|named| named.address.port)
-    }
-
-    #[test]
-    fn the_highest_epoch_wins_even_against_a_majority() {
-        let (old, new) = (named(1, Some(9)), named(2, Some(10)));
-        assert_eq!(best_of(&[old.clone(), old.clone(), new.clone()]), Some(2));
-        assert_eq!(best_of(&[new, old.clone(), old]), Some(2));
-    }
-
-    #[test]
-    fn without_epochs_the_most_common_reply_wins_and_ties_go_to_the_first() {
-        let (one, other) = (named(1, None), named(2, None));
-        assert_eq!(
-            best_of(&[one.clone(), other.clone(), other.clone()]),
-            Some(2)
-        );
-        assert_eq!(best_of(&[other.clone(), one.clone()]), Some(2));
-        assert_eq!(best_of(&[named(1, Some(0)), other.clone(), other]), Some(1));
-        assert_eq!(best_of(&[]), None);
     }
 }

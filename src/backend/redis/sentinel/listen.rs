@@ -8,27 +8,19 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
+use redis::Value;
 use redis::aio::{PubSubSink, PubSubStream};
-use redis::{Msg, RedisError, Value};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::MIN_FIRST_CONNECT_TIMEOUT;
-use crate::backend::redis::connection::server_error::ServerError;
-use crate::backend::redis::sentinel::client::{QueryError, Sentinel};
+use crate::backend::redis::sentinel::announcements::{ATTEMPT, PROMOTION, SWITCH, on_message};
+use crate::backend::redis::sentinel::choice::{Action, Event};
+use crate::backend::redis::sentinel::client::{QueryError, Sentinel, is_refusal};
 use crate::backend::redis::sentinel::{Sentinels, search};
 use crate::util::backoff::Backoff;
 
-/// Published by each sentinel when it switches to a new master.
-const SWITCH: &str = "+switch-master";
-/// Published by the sentinel that promotes a replica. From then on, that sentinel reports the new
-/// master, about 100 ms before the others do. The user may not be allowed to subscribe to it.
-const PROMOTION: &str = "+promoted-slave";
-/// Published by a sentinel that starts a failover, about 200 ms before it promotes a replica. The
-/// user may not be allowed to subscribe to it.
-const ATTEMPT: &str = "+try-failover";
-pub(super) const CHANNELS: [&str; 3] = [ATTEMPT, PROMOTION, SWITCH];
 /// How long a subscription can be idle before we send a `PING`.
-pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The backoff between attempts to subscribe to a sentinel.
 const FIRST_LISTEN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_LISTEN_PAUSE: Duration = Duration::from_secs(1);
@@ -78,10 +70,13 @@ async fn listen(sentinels: Arc<Sentinels>) {
 pub(super) async fn query_on_hints(sentinels: &Arc<Sentinels>) {
     loop {
         let hint = sentinels.hint.notified();
-        match sentinels.pause_before_next_round() {
-            // Without an epoch, a round that nobody needs could undo a switch to the new master.
-            Some(pause) if sentinels.known_epoch().is_some() => _ = timeout(pause, hint).await,
-            _ => hint.await,
+        let pause = sentinels
+            .choice
+            .lock()
+            .background_round_pause(Instant::now());
+        match pause {
+            Some(pause) => _ = timeout(pause, hint).await,
+            None => hint.await,
         }
         let this = Arc::clone(sentinels);
         let deadline = Instant::now() + this.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT);
@@ -100,7 +95,7 @@ async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
     loop {
         // A failover may have been announced before we subscribed, so run a round now.
         sentinels.hint.notify_one();
-        sentinels.search.address_reached.notify_one();
+        sentinels.address_reached.notify_one();
         sentinel.on_reply();
         let on_prompt_reply = || {
             sentinel.on_reply();
@@ -137,12 +132,14 @@ async fn check_while_suspect(sentinels: &Sentinels, sentinel: &Sentinel) {
             continue;
         }
         let deadline = Instant::now() + sentinels.command_timeout.max(CHECK_INTERVAL);
-        let reply = sentinel
-            .query_master(&sentinels.master_name, deadline)
-            .await;
+        let reply = sentinels.query(sentinel, deadline).await;
         sentinel.record(reply.as_ref().map(drop));
-        if reply.is_ok_and(|reply| sentinels.is_epoch_in_doubt(&reply.address)) {
-            sentinels.hint.notify_one();
+        let Ok(reply) = reply else {
+            continue;
+        };
+        let named = sentinels.master_at(&reply.address);
+        let actions = sentinels.handle(Event::SentinelRecovered { named });
+        if actions.contains(&Action::StartRound) {
             // The round may fail, or come before most of the sentinels know the master.
             sentinel.mark_suspect();
             sleep(pauses.next()).await;
@@ -162,13 +159,8 @@ async fn query_patiently(sentinels: &Sentinels, sentinel: &Sentinel) {
         }
         let began = Instant::now();
         let deadline = began + PATIENT_QUERY_TIMEOUT;
-        let query = sentinel.query_master(&sentinels.master_name, deadline);
-        if let Ok(reply) = query.await
-            && sentinels
-                .known_epoch()
-                .is_some_and(|known| reply.address.epoch > Some(known))
-        {
-            sentinels.update(began, &reply);
+        if let Ok(reply) = sentinels.query(sentinel, deadline).await {
+            sentinels.handle(Event::PatientReply(sentinels.to_reply(began, &reply)));
         }
     }
 }
@@ -261,31 +253,5 @@ impl Subscription {
         self.read(sentinels, Duration::MAX, || ()).await;
         drop(self);
         pending().await
-    }
-}
-
-pub(super) fn is_refusal(error: &RedisError) -> bool {
-    matches!(ServerError::parse(error), ServerError::NoPermission(_))
-}
-
-pub(super) fn on_message(sentinels: &Sentinels, message: &Msg) {
-    let payload = String::from_utf8_lossy(message.get_payload_bytes());
-    let words: Vec<_> = payload.split(' ').collect();
-    let channel = message.get_channel_name();
-    // Each announcement has the name and the address of the master that is being replaced.
-    let ((ATTEMPT, &["master", name, host, port, ..])
-    | (PROMOTION, &[.., "@", name, host, port])
-    | (SWITCH, &[name, host, port, ..])) = (channel, &words[..])
-    else {
-        return;
-    };
-    if name == &*sentinels.master_name
-        && let Ok(port) = port.parse()
-    {
-        let old = sentinels.server_at(host, port).name;
-        match channel {
-            ATTEMPT => sentinels.on_failover_begun(&old),
-            _ => sentinels.on_promotion(&old),
-        }
     }
 }

@@ -16,10 +16,14 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::redis::connection::dial::Dialled;
 use crate::backend::redis::sentinel::Sentinels;
+use crate::backend::redis::sentinel::announcements::{CHANNELS, on_message};
+use crate::backend::redis::sentinel::choice::{Action, Event, Master};
 use crate::backend::redis::sentinel::client::{QueryError, add_master_query};
-use crate::backend::redis::sentinel::known::Master;
-use crate::backend::redis::sentinel::listen::{CHANNELS, PING_INTERVAL, on_message};
+use crate::backend::redis::sentinel::epoch::Epoch;
 use crate::backend::timeout::pause_aware_timeout;
+
+/// How often to query a peer that announces nothing.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A subscription that is closed on drop.
 pub(super) struct Peer {
@@ -41,7 +45,7 @@ pub(super) enum Status {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct PeerReply {
-    pub(super) epoch: Option<u64>,
+    pub(super) epoch: Epoch,
     /// How many sentinels the peer considers to be up, including itself.
     pub(super) sentinels_up: usize,
 }
@@ -102,8 +106,12 @@ impl Candidate {
     }
 
     /// Subscribes to the announcements. Returns `None` if the sentinel does not name our master,
-    /// because it may then belong to another deployment.
-    pub(super) async fn subscribe(mut self) -> Result<Option<Peer>, QueryError> {
+    /// because it may then belong to another deployment. `changed` is notified whenever the peer's
+    /// status changes.
+    pub(super) async fn subscribe(
+        mut self,
+        changed: Arc<Notify>,
+    ) -> Result<Option<Peer>, QueryError> {
         let limit = self.sentinels.command_timeout;
         let (master, reply) = within(limit, self.query()).await??;
         if !is_ours(&self.sentinels, &master) {
@@ -116,7 +124,7 @@ impl Candidate {
         Ok(Some(Peer {
             run_id: self.run_id.clone(),
             status: Arc::clone(&status),
-            _task: AbortOnDropHandle::new(tokio::spawn(self.monitor(master, status))),
+            _task: AbortOnDropHandle::new(tokio::spawn(self.monitor(master, status, changed))),
         }))
     }
 
@@ -125,11 +133,11 @@ impl Candidate {
     ///
     /// The first query starts a round if a failover was announced just before we subscribed. We do not
     /// start one otherwise, because each round may reach another deployment's sentinel.
-    async fn monitor(self, mut agreed: Master, status: Arc<Mutex<Status>>) {
+    async fn monitor(self, mut agreed: Master, status: Arc<Mutex<Status>>, changed: Arc<Notify>) {
         let sentinels = &self.sentinels;
         let set_status = |new| {
             if std::mem::replace(&mut *status.lock(), new) != new {
-                sentinels.search.peer_changed.notify_one();
+                changed.notify_one();
             }
         };
         scopeguard::defer!(set_status(Status::Ended));
@@ -144,10 +152,16 @@ impl Candidate {
             };
             match reply {
                 Ok((named, _)) if is_ours(sentinels, &named) => agreed = named,
-                Ok((named, _)) if tolerate_disagreement(sentinels, &agreed, &named) => {}
-                _ => return,
+                Ok((named, _)) => {
+                    let agreed = &*agreed.server.name;
+                    let actions = sentinels.handle(Event::PeerDisagrees { agreed, named });
+                    if actions.contains(&Action::DropPeer) {
+                        return;
+                    }
+                }
+                Err(_) => return,
             }
-            let _ = timeout(PING_INTERVAL, self.pushed.notified()).await;
+            let _ = timeout(POLL_INTERVAL, self.pushed.notified()).await;
         }
     }
 
@@ -173,32 +187,8 @@ impl Candidate {
     }
 }
 
-pub(super) fn is_ours(sentinels: &Sentinels, master: &Master) -> bool {
-    let known = sentinels.known.lock();
-    known.as_ref().is_some_and(|known| known.is(master))
-}
-
-/// Handles a peer that names a different master than ours. Returns `true` if a failover explains
-/// that, because either the peer or this locker has yet to catch up.
-pub(super) fn tolerate_disagreement(
-    sentinels: &Sentinels,
-    agreed: &Master,
-    named: &Master,
-) -> bool {
-    let mut guard = sentinels.known.lock();
-    let Some(known) = guard.as_mut() else {
-        return false;
-    };
-    if !known.is(agreed) || named.epoch <= known.master.epoch {
-        return known.is_lagging(named, Instant::now());
-    }
-    known.expect_epoch(named.epoch);
-    let is_news = !known.is_replaced;
-    drop(guard);
-    if is_news {
-        sentinels.on_promotion(&agreed.server.name);
-    }
-    true
+fn is_ours(sentinels: &Sentinels, master: &Master) -> bool {
+    sentinels.choice.lock().is_master(&master.server.name)
 }
 
 /// Parses a reply that starts with "OK 3 usable Sentinels" or "NOQUORUM 1 usable Sentinels".

@@ -12,14 +12,13 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use crate::backend::redis::connection::error_class::Resp3Refusal;
 use crate::backend::redis::sentinel::Sentinels;
-use crate::backend::redis::sentinel::client::QueryError;
-use crate::backend::redis::sentinel::listen::is_refusal;
+use crate::backend::redis::sentinel::choice::Event;
+use crate::backend::redis::sentinel::client::{QueryError, is_refusal};
 use crate::backend::redis::sentinel::peer::{Candidate, Peer, Status};
 use crate::telemetry::events::{emit, event};
 use crate::util::backoff::{Backoff, jittered};
@@ -32,29 +31,6 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// but its Service leaves it out until it is ready.
 const QUICK_PERIOD: Duration = Duration::from_secs(120);
 
-/// The state that the search shares with the other tasks.
-#[derive(Default)]
-pub(super) struct Search {
-    /// Notified when the status of a peer has changed.
-    pub(super) peer_changed: Notify,
-    /// Notified when the ordinary subscription has been opened, which shows that an outage is over.
-    pub(super) address_reached: Notify,
-    /// The epoch of each prompt peer.
-    pub(super) epochs: Mutex<Vec<Option<u64>>>,
-}
-
-impl Search {
-    /// Returns whether several of the current master's sentinels are replying.
-    pub(super) fn hears_several(&self) -> bool {
-        self.epochs.lock().len() > 1
-    }
-
-    /// Returns whether a sentinel is replying in `epoch`.
-    pub(super) fn hears_epoch(&self, epoch: u64) -> bool {
-        self.epochs.lock().contains(&Some(epoch))
-    }
-}
-
 /// Keeps a subscription to each sentinel behind the address. Returns if several addresses are listed,
 /// or if the sentinels lack a permission or RESP3.
 pub(super) async fn run(sentinels: &Arc<Sentinels>) {
@@ -62,8 +38,9 @@ pub(super) async fn run(sentinels: &Arc<Sentinels>) {
         return;
     };
     address.has_peers.wait().await;
-    let search = &sentinels.search;
+    let peer_changed = Arc::new(Notify::new());
     let mut peers: Vec<Peer> = Vec::new();
+    let mut heard_before = 0;
     let mut pace = Pace::new();
     loop {
         peers.retain(|peer| peer.status() != Status::Ended);
@@ -71,7 +48,8 @@ pub(super) async fn run(sentinels: &Arc<Sentinels>) {
         let heard = prompt.len();
         let up = prompt.iter().map(|reply| reply.sentinels_up).max();
         let epochs = prompt.iter().map(|reply| reply.epoch).collect();
-        if mem::replace(&mut *search.epochs.lock(), epochs).len() > heard {
+        sentinels.handle(Event::PeersChanged { epochs });
+        if heard < mem::replace(&mut heard_before, heard) {
             address.mark_suspect();
             pace.restart();
         }
@@ -83,11 +61,11 @@ pub(super) async fn run(sentinels: &Arc<Sentinels>) {
         }
         tokio::select! {
             biased;
-            () = search.peer_changed.notified() => continue,
-            () = search.address_reached.notified(), if !is_complete => pace.restart(),
+            () = peer_changed.notified() => continue,
+            () = sentinels.address_reached.notified(), if !is_complete => pace.restart(),
             () = sleep_until(pace.next_attempt), if !is_complete => {}
         }
-        let outcome = add_peer(sentinels, &mut peers).await;
+        let outcome = add_peer(sentinels, &mut peers, &peer_changed).await;
         // Once a sentinel has accepted us, one that is configured differently must not end the search.
         if let Err(cause) = outcome
             && pace.up.is_none()
@@ -100,22 +78,22 @@ pub(super) async fn run(sentinels: &Arc<Sentinels>) {
 }
 
 /// Connects once, and subscribes if that reaches one of our sentinels that we do not hear yet.
-async fn add_peer(sentinels: &Arc<Sentinels>, peers: &mut Vec<Peer>) -> Result<(), QueryError> {
+async fn add_peer(
+    sentinels: &Arc<Sentinels>,
+    peers: &mut Vec<Peer>,
+    peer_changed: &Arc<Notify>,
+) -> Result<(), QueryError> {
     let candidate = Candidate::connect(sentinels).await?;
     let mut prompt = peers.iter().filter(|peer| peer.is_prompt());
     if prompt.any(|peer| peer.run_id == candidate.run_id) {
         return Ok(());
     }
-    match candidate.subscribe().await? {
+    match candidate.subscribe(Arc::clone(peer_changed)).await? {
         Some(new) => {
             peers.retain(|peer| peer.run_id != new.run_id);
             peers.push(new);
         }
-        // No sentinel has confirmed our master, so we may be the ones who are out of date. Without
-        // an epoch, a round could also take us back to the master of a lagging sentinel.
-        None if peers.is_empty() && sentinels.known_epoch().is_some() => {
-            sentinels.hint.notify_one();
-        }
+        None if peers.is_empty() => _ = sentinels.handle(Event::NoSentinelAgrees),
         None => {}
     }
     Ok(())

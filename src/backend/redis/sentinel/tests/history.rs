@@ -1,5 +1,7 @@
 //! Runs generated steps, and records them so that an invariant can refer to the past.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::LazyLock;
 use std::thread;
 
 use tokio::time::Instant;
@@ -69,7 +71,7 @@ impl History {
             port: 1,
             epoch: Some(2),
         });
-        let subject = Subject::new(generator.addresses);
+        let subject = Subject::new();
         let mut history = Self {
             generator,
             records: Vec::new(),
@@ -119,21 +121,20 @@ impl History {
         });
         effects
     }
+
+    fn print(&self, steps: usize) {
+        eprintln!("seed {}, {:?}", self.seed, self.generator.addresses);
+        for record in &self.records[..steps] {
+            eprintln!("{:?}", record.step);
+            eprintln!("    {:?}\n    {:?}", record.effects, record.after);
+        }
+    }
 }
 
 impl Drop for History {
     fn drop(&mut self) {
         if thread::panicking() {
-            eprintln!(
-                "seed {}, addresses: {:?}",
-                self.seed, self.generator.addresses
-            );
-            for record in &self.records {
-                eprintln!(
-                    "{:?}\n    {:?}\n    {:?}",
-                    record.step, record.effects, record.after
-                );
-            }
+            self.print(self.records.len());
         }
     }
 }
@@ -168,12 +169,14 @@ impl<'a> Past<'a> {
 
 /// Calls `check` for each step after the first reply, in every history.
 pub(super) fn for_each_step(check: impl Fn(&Record, Past<'_>)) {
-    for mut history in History::all() {
-        // Add the records back one by one, so that the printed history ends with the failed step.
-        for record in history.records.split_off(1) {
-            history.records.push(record);
-            let (record, past) = history.records.split_last().unwrap();
-            check(record, Past(past));
+    static ALL: LazyLock<Vec<History>> = LazyLock::new(|| History::all().collect());
+    for history in &*ALL {
+        for (index, record) in history.records.iter().enumerate().skip(1) {
+            let past = Past(&history.records[..index]);
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| check(record, past))) {
+                history.print(index + 1);
+                resume_unwind(panic);
+            }
         }
     }
 }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::history::{History, Past, Record, for_each_step};
 use super::steps::{Named, Round, Step};
-use crate::backend::redis::sentinel::known::{
-    REPORT_LIFETIME, ROUNDS_FOR_MAJORITY, TIME_TO_CATCH_UP, TIME_TO_CONFIRM,
+use crate::backend::redis::sentinel::choice::{
+    MAX_FAILOVER, REPORT_LIFETIME, ROUND_REUSE_WINDOW, ROUNDS_FOR_MAJORITY, TIME_TO_CATCH_UP,
+    TIME_TO_CONFIRM,
 };
-use crate::backend::redis::sentinel::{MAX_FAILOVER, ROUND_REUSE_WINDOW};
 
 #[test]
 fn e1_only_the_latest_reply_names_a_master() {
@@ -81,6 +81,16 @@ fn e6_one_sentinel_does_not_send_us_back_to_the_previous_master() {
             let replies = since.count(|it| it.reply.is_some_and(|it| it.named.port == port));
             assert!(replies >= ROUNDS_FOR_MAJORITY as usize);
             assert!(last.peers.len() <= 1);
+        }
+    });
+}
+
+#[test]
+fn e6_a_reply_for_the_previous_master_is_checked_by_another_round() {
+    for_each_step(|now, past| {
+        let is_first = now.effects.logs_stale_master;
+        if is_first && now.is_shared && past.predecessor() == now.reply.map(|it| it.named.port) {
+            assert_eq!(now.effects.starts_round, now.peers.len() <= 1);
         }
     });
 }
@@ -188,12 +198,18 @@ fn e10_a_round_is_only_started_for_a_reason() {
 #[test]
 fn e10_rounds_are_only_repeated_behind_a_shared_address_after_an_announcement() {
     for_each_step(|now, past| {
+        let announcement = || past.last(|it| announces(it) || it.blocks()).unwrap();
+        let is_recent = || now.at < announcement().at + TIME_TO_CATCH_UP;
         if now.after.is_blocked {
             assert_eq!(now.after.round_pause.is_some(), now.is_shared);
         } else if now.after.round_pause.is_some() {
-            let announced = past.last(|it| announces(it) || it.blocks()).unwrap().at;
-            assert!(now.is_shared && now.at < announced + TIME_TO_CATCH_UP);
+            assert!(now.is_shared && is_recent());
+        } else if now.lifts_block() && now.is_shared && is_recent() {
+            let epochs = [now.before.master.epoch, now.reply.unwrap().named.epoch];
+            assert!(epochs.contains(&None), "rounds should outlast the block");
         }
+        let in_background = now.after.master.epoch.and(now.after.round_pause);
+        assert_eq!(now.after.background_round_pause, in_background);
         assert_ne!(now.after.round_pause, Some(Duration::ZERO));
     });
 }
@@ -253,6 +269,22 @@ fn e11_sentinels_that_agree_are_followed_within_a_bounded_time() {
         assert_eq!(history.view().master, named);
         assert!(!history.view().is_blocked);
     }
+}
+
+#[test]
+fn each_switch_is_logged_and_a_stale_master_is_logged_once() {
+    for_each_step(|now, past| {
+        assert_eq!(now.effects.logs_switch, now.switches());
+        let names_other = now
+            .reply
+            .is_some_and(|it| it.named.port != now.after.master.port);
+        let since = past.since(|it| it.accepts() || it.switches());
+        if !names_other || since.count(|it| it.effects.logs_stale_master) > 0 {
+            assert!(!now.effects.logs_stale_master);
+        } else if !now.is_shared {
+            assert!(now.effects.logs_stale_master);
+        }
+    });
 }
 
 fn has_lower_epoch(record: &Record) -> bool {

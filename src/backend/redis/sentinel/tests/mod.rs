@@ -8,12 +8,14 @@ mod subject;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use redis::{ConnectionAddr, IntoConnectionInfo};
+use tokio::time::timeout_at;
 
 use super::*;
 use crate::backend::Grant;
-use crate::backend::redis::sentinel::known::{
-    ROUNDS_FOR_MAJORITY, TIME_TO_CATCH_UP, TIME_TO_CONFIRM,
+use crate::backend::redis::sentinel::choice::{
+    MAX_FAILOVER, ROUNDS_FOR_MAJORITY, TIME_TO_CATCH_UP, TIME_TO_CONFIRM,
 };
+use crate::backend::redis::sentinel::epoch::Epoch;
 use crate::util::dns::Resolver;
 
 /// Counts how many times the leases have to be verified on a new server.
@@ -49,7 +51,7 @@ fn sentinels_at(
 }
 
 fn reported(port: u16) -> ReportedMaster {
-    let (host, epoch) = ("127.0.0.1".to_owned(), None);
+    let (host, epoch) = ("127.0.0.1".to_owned(), Epoch::Unknown);
     ReportedMaster {
         address: MasterAddress { host, port, epoch },
         votes: 1,
@@ -62,12 +64,20 @@ fn server(port: u16) -> String {
     format!("mymaster at 127.0.0.1:{port}")
 }
 
+fn update(sentinels: &Sentinels, round_began: Instant, reported: &ReportedMaster) {
+    sentinels.handle(Event::Reply(sentinels.to_reply(round_began, reported)));
+}
+
 #[test]
 fn only_a_newer_round_with_a_different_master_changes_the_server() {
     let (sentinels, connections, server_changes) = sentinels();
     let start = Instant::now();
     let name = |round, port| {
-        sentinels.update(start + Duration::from_secs(round), &reported(port));
+        update(
+            &sentinels,
+            start + Duration::from_secs(round),
+            &reported(port),
+        );
         let server = connections.current_server().to_string();
         (server, server_changes.0.load(Ordering::Relaxed))
     };
@@ -97,16 +107,16 @@ fn only_a_newer_round_with_a_different_master_changes_the_server() {
 fn an_announced_promotion_counts_until_a_later_round_has_ended() {
     let (sentinels, _connections, server_changes) = sentinels();
     let before = Instant::now() - Duration::from_secs(1);
-    sentinels.update(before, &reported(1));
-    sentinels.on_promotion(&server(1));
-    sentinels.update(before, &reported(1));
-    sentinels.on_promotion(&server(1));
-    sentinels.update(before, &reported(1));
+    update(&sentinels, before, &reported(1));
+    sentinels.handle(Event::Promotion { old: &server(1) });
+    update(&sentinels, before, &reported(1));
+    sentinels.handle(Event::Promotion { old: &server(1) });
+    update(&sentinels, before, &reported(1));
     assert!(!sentinels.is_current(&server(1)));
-    assert!(sentinels.recently_reported().is_none());
+    assert!(sentinels.recently_named().is_none());
     assert_eq!(server_changes.0.load(Ordering::Relaxed), 1);
 
-    sentinels.update(Instant::now(), &reported(1));
+    update(&sentinels, Instant::now(), &reported(1));
     assert!(sentinels.is_current(&server(1)));
 }
 
@@ -114,15 +124,15 @@ fn an_announced_promotion_counts_until_a_later_round_has_ended() {
 async fn late_announcements_do_not_count_against_the_new_master() {
     let (sentinels, _connections, server_changes) = sentinels();
     for port in [1, 2, 2] {
-        sentinels.update(Instant::now(), &reported(port));
+        update(&sentinels, Instant::now(), &reported(port));
     }
-    sentinels.on_failover_begun(&server(1));
-    sentinels.on_promotion(&server(1));
+    sentinels.handle(Event::FailoverBegun { old: &server(1) });
+    sentinels.handle(Event::Promotion { old: &server(1) });
     assert!(sentinels.is_current(&server(2)));
     assert_eq!(sentinels.failover_ends_by(), None);
     assert_eq!(server_changes.0.load(Ordering::Relaxed), 1);
 
-    sentinels.on_failover_begun(&server(2));
+    sentinels.handle(Event::FailoverBegun { old: &server(2) });
     assert_eq!(
         sentinels.failover_ends_by(),
         Some(Instant::now() + MAX_FAILOVER)
@@ -132,54 +142,55 @@ async fn late_announcements_do_not_count_against_the_new_master() {
 /// Returns sentinels that share an address, and have named the master on port 1 in epoch 0.
 fn behind_one_address() -> Arc<Sentinels> {
     let (sentinels, ..) = sentinels();
-    sentinels.all[0].has_peers.set(()).unwrap();
+    sentinels.handle(Event::AddressIsShared);
     round(&sentinels, 1, 0);
     sentinels
 }
 
 /// Acts as a peer that says that the master on port 1 was replaced in epoch 1.
 fn replaced_according_to_peer(sentinels: &Sentinels) {
-    sentinels.on_promotion(&server(1));
-    let mut known = sentinels.known.lock();
-    known.as_mut().unwrap().expect_epoch(Some(1));
+    let mut named = sentinels.master_at(&reported(2).address);
+    named.epoch = Epoch::Known(1);
+    let agreed = &server(1);
+    sentinels.handle(Event::PeerDisagrees { agreed, named });
 }
 
 fn round(sentinels: &Sentinels, port: u16, epoch: u64) {
     let mut reply = reported(port);
-    reply.address.epoch = Some(epoch);
-    sentinels.update(Instant::now(), &reply);
+    reply.address.epoch = Epoch::Known(epoch);
+    update(sentinels, Instant::now(), &reply);
 }
 
 #[tokio::test(start_paused = true)]
 async fn p1_behind_one_address_rounds_are_repeated_before_an_announcement_counts_as_late() {
     let sentinels = behind_one_address();
-    sentinels.on_promotion(&server(1));
+    sentinels.handle(Event::Promotion { old: &server(1) });
     sleep(TIME_TO_CONFIRM / 2).await;
     round(&sentinels, 1, 0);
     assert!(!sentinels.is_current(&server(1)));
-    assert!(sentinels.pause_before_next_round().is_some());
+    assert!(sentinels.round_pause().is_some());
 
     sleep(TIME_TO_CONFIRM / 2).await;
     round(&sentinels, 1, 0);
     assert!(sentinels.is_current(&server(1)));
-    assert!(sentinels.pause_before_next_round().is_some());
+    assert!(sentinels.round_pause().is_some());
     sleep(TIME_TO_CATCH_UP).await;
-    assert_eq!(sentinels.pause_before_next_round(), None);
+    assert_eq!(sentinels.round_pause(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn p13_one_round_settles_a_late_announcement_if_it_is_slow_or_shows_a_failback() {
     for (duration, epoch) in [(TIME_TO_CONFIRM, 0), (TIME_TO_CONFIRM / 10, 2)] {
         let sentinels = behind_one_address();
-        sentinels.on_promotion(&server(1));
+        sentinels.handle(Event::Promotion { old: &server(1) });
         let (began, mut reply) = (Instant::now(), reported(1));
-        reply.address.epoch = Some(epoch);
+        reply.address.epoch = Epoch::Known(epoch);
         sleep(duration).await;
         if epoch > 0 {
             // A second subscription to the same sentinel repeats the announcement.
-            sentinels.on_promotion(&server(1));
+            sentinels.handle(Event::Promotion { old: &server(1) });
         }
-        sentinels.update(began, &reply);
+        update(&sentinels, began, &reply);
         assert!(sentinels.is_current(&server(1)), "{duration:?}");
     }
 }
@@ -201,7 +212,7 @@ async fn p1_the_old_master_is_no_fallback_while_some_rounds_name_the_new_one() {
 #[tokio::test(start_paused = true)]
 async fn p1_a_lagging_sentinel_does_not_undo_a_failover_but_reinstalled_ones_do() {
     let sentinels = behind_one_address();
-    sentinels.on_promotion(&server(1));
+    sentinels.handle(Event::Promotion { old: &server(1) });
     round(&sentinels, 2, 1);
     for expected in [2, 1] {
         sleep(TIME_TO_CATCH_UP / 2).await;
@@ -217,7 +228,7 @@ async fn p1_a_lagging_sentinel_does_not_undo_a_failover_but_reinstalled_ones_do(
 async fn p1_a_lagging_sentinel_does_not_undo_a_failover_by_reinstalled_ones() {
     let sentinels = behind_one_address();
     round(&sentinels, 1, 5);
-    sentinels.on_promotion(&server(1));
+    sentinels.handle(Event::Promotion { old: &server(1) });
     round(&sentinels, 2, 1);
     sentinels.on_unavailable(&server(1));
     for _ in 0..ROUNDS_FOR_MAJORITY {
@@ -232,13 +243,13 @@ async fn p1_rounds_are_not_repeated_once_the_replies_have_no_epoch() {
     for (before, after) in [(Some(1), 1), (Some(1), 2), (None, 1), (None, 2)] {
         let sentinels = behind_one_address();
         if let Some(port) = before {
-            sentinels.update(Instant::now(), &reported(port));
+            update(&sentinels, Instant::now(), &reported(port));
         }
-        sentinels.on_promotion(&server(1));
-        sentinels.update(Instant::now(), &reported(after));
-        let pause = sentinels.pause_before_next_round();
+        sentinels.handle(Event::Promotion { old: &server(1) });
+        update(&sentinels, Instant::now(), &reported(after));
+        let pause = sentinels.round_pause();
         assert_eq!(pause, None, "{before:?}, {after}");
-        assert!(sentinels.recently_reported().is_some());
+        assert!(sentinels.recently_named().is_some());
     }
 }
 
@@ -246,25 +257,30 @@ async fn p1_rounds_are_not_repeated_once_the_replies_have_no_epoch() {
 async fn rounds_without_an_epoch_are_paced_while_a_peer_blocks_the_master() {
     let sentinels = behind_one_address();
     replaced_according_to_peer(&sentinels);
-    sentinels.update(Instant::now(), &reported(1));
+    update(&sentinels, Instant::now(), &reported(1));
     assert!(!sentinels.is_current(&server(1)));
-    assert!(sentinels.pause_before_next_round().is_some());
+    assert!(sentinels.round_pause().is_some());
 }
 
 #[tokio::test(start_paused = true)]
 async fn p1_rounds_are_only_repeated_in_the_background_if_we_know_an_epoch() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://{}/", silent.local_addr().unwrap());
-    for epoch in [None, Some(0)] {
+    for epoch in [Epoch::Unknown, Epoch::Known(0)] {
         let (sentinels, ..) = sentinels_at(&[&url], Resolver::default());
-        sentinels.all[0].has_peers.set(()).unwrap();
+        sentinels.handle(Event::AddressIsShared);
         let mut reply = reported(1);
         reply.address.epoch = epoch;
-        sentinels.update(Instant::now(), &reply);
-        sentinels.known.lock().as_mut().unwrap().on_promotion();
+        update(&sentinels, Instant::now(), &reply);
+        // Skip the actions, which would start the first round.
+        let promotion = Event::Promotion { old: &server(1) };
+        let _ = sentinels.choice.lock().handle(promotion, Instant::now());
         let end = Instant::now() + TIME_TO_CONFIRM;
         let _ = timeout_at(end, listen::query_on_hints(&sentinels)).await;
-        assert_eq!(sentinels.first_round_started.initialized(), epoch.is_some());
+        assert_eq!(
+            sentinels.first_round_started.initialized(),
+            epoch.is_known()
+        );
     }
 }
 
@@ -272,7 +288,7 @@ async fn p1_rounds_are_only_repeated_in_the_background_if_we_know_an_epoch() {
 async fn an_announced_failback_is_followed_immediately() {
     let sentinels = behind_one_address();
     for (from, to, epoch) in [(1, 2, 1), (2, 1, 2)] {
-        sentinels.on_promotion(&server(from));
+        sentinels.handle(Event::Promotion { old: &server(from) });
         round(&sentinels, to, epoch);
         assert!(sentinels.is_current(&server(to)));
     }

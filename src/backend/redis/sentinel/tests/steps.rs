@@ -119,9 +119,15 @@ impl Generator {
         }
     }
 
-    /// Independent steps would hardly ever repeat a reply often enough for E6.
+    /// Independent steps would hardly ever repeat a reply often enough for E6, and after E5 has ended.
     fn repeated_reply(&mut self, ours: Named) -> Vec<Step> {
         let mut steps = vec![Step::Reply(self.round(ours)); self.rng.usize(10..14)];
+        if self.rng.bool() {
+            steps.insert(steps.len() / 2, Step::Reply(Round::unanimous(ours)));
+        }
+        if self.rng.bool() {
+            steps.insert(0, Step::Wait(Duration::from_secs(10)));
+        }
         steps.push(Step::ConnectionFailed(ours.port));
         steps
     }

@@ -1,15 +1,14 @@
-//! Applies steps to the code under test, and describes what it decides.
+//! Applies steps to a `MasterChoice`, and describes what it decides.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use tokio::runtime::{Builder, Runtime};
-use tokio::time::{Instant, advance};
+use redis::ConnectionAddr;
+use tokio::time::Instant;
 
-use super::steps::{Addresses, Named, Round, Step};
-use super::*;
+use super::steps::{Named, Round, Step};
+use crate::backend::redis::pool::endpoint::FoundServer;
+use crate::backend::redis::sentinel::choice::{Action, Event, Master, MasterChoice, Reply};
+use crate::backend::redis::sentinel::epoch::Epoch;
 
 /// What the rest of the locker can see between two steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +18,7 @@ pub(super) struct View {
     pub(super) reuses_round: bool,
     pub(super) held_back_for: Option<Duration>,
     pub(super) round_pause: Option<Duration>,
+    pub(super) background_round_pause: Option<Duration>,
 }
 
 /// What a step makes the locker do.
@@ -27,100 +27,112 @@ pub(super) struct Effects {
     pub(super) starts_round: bool,
     pub(super) closes_connections: bool,
     pub(super) drops_peer: bool,
+    pub(super) logs_switch: bool,
+    pub(super) logs_stale_master: bool,
 }
 
 pub(super) struct Subject {
-    sentinels: Arc<Sentinels>,
-    _connections: Arc<Connections>,
-    server_changes: Arc<ServerChanges>,
-    clock: Runtime,
+    choice: MasterChoice,
+    now: Instant,
 }
 
 impl Subject {
-    pub(super) fn new(addresses: Addresses) -> Self {
-        let urls = match addresses {
-            Addresses::One => &["redis://a/"][..],
-            Addresses::Three => &["redis://a/", "redis://b/", "redis://c/"],
-        };
-        let (sentinels, _connections, server_changes) = sentinels_at(urls, Resolver::default());
-        let clock = Builder::new_current_thread()
-            .enable_time()
-            .start_paused(true)
-            .build()
-            .unwrap();
+    pub(super) fn new() -> Self {
         Self {
-            sentinels,
-            _connections,
-            server_changes,
-            clock,
+            choice: MasterChoice::default(),
+            now: Instant::now(),
         }
     }
 
     pub(super) fn now(&self) -> Instant {
-        let _clock = self.clock.enter();
-        Instant::now()
+        self.now
     }
 
     pub(super) fn apply(&mut self, step: &Step) -> Effects {
-        let _clock = self.clock.enter();
-        let sentinels = &self.sentinels;
-        let address = |Named { port, epoch }| MasterAddress {
-            epoch,
-            ..reported(port).address
+        let mut effects = Effects::default();
+        let event = match *step {
+            Step::Wait(time) => {
+                self.now += time;
+                return effects;
+            }
+            Step::Reply(round) => Event::Reply(self.reply(round)),
+            Step::PatientReply(round) => Event::PatientReply(self.reply(round)),
+            Step::ConnectionFailed(port) => Event::ConnectionFailed { server: name(port) },
+            Step::FailoverBegun(port) => Event::FailoverBegun { old: name(port) },
+            Step::Promotion(port) => Event::Promotion { old: name(port) },
+            Step::SentinelRecovered(named) => Event::SentinelRecovered {
+                named: master(named),
+            },
+            Step::AddressIsShared => Event::AddressIsShared,
+            Step::PeersChanged(ref epochs) => Event::PeersChanged {
+                epochs: epochs.iter().copied().map(epoch).collect(),
+            },
+            Step::PeerReport { named, .. } if self.choice.is_master(name(named.port)) => {
+                return effects;
+            }
+            Step::PeerReport { agreed, named } => Event::PeerDisagrees {
+                agreed: name(agreed),
+                named: master(named),
+            },
+            Step::NoSentinelAgrees => Event::NoSentinelAgrees,
         };
-        let update = |round: Round| {
-            let reply = ReportedMaster {
-                address: address(round.named),
-                votes: 1 + usize::from(round.has_majority),
-                is_failing_over: round.is_failing_over,
-                dns_delay: Duration::ZERO,
-            };
-            sentinels.update(Instant::now() - round.took, &reply);
-        };
-        let (epoch, mut effects) = (sentinels.known_epoch(), Effects::default());
-        match *step {
-            Step::Wait(time) => self.clock.block_on(advance(time)),
-            Step::Reply(round) => update(round),
-            Step::PatientReply(round) if epoch.is_some() && round.named.epoch > epoch => {
-                update(round)
+        for action in self.choice.handle(event, self.now) {
+            match action {
+                Action::StartRound => effects.starts_round = true,
+                Action::CloseConnections => effects.closes_connections = true,
+                Action::DropPeer => effects.drops_peer = true,
+                Action::LogSwitch { .. } => effects.logs_switch = true,
+                Action::LogStaleMaster { .. } => effects.logs_stale_master = true,
             }
-            Step::PatientReply(_) => {}
-            Step::ConnectionFailed(port) => sentinels.on_unavailable(&server(port)),
-            Step::FailoverBegun(port) => sentinels.on_failover_begun(&server(port)),
-            Step::Promotion(port) => sentinels.on_promotion(&server(port)),
-            Step::SentinelRecovered(named) => {
-                effects.starts_round = sentinels.is_epoch_in_doubt(&address(named))
-            }
-            Step::AddressIsShared => sentinels.all[0].has_peers.set(()).unwrap(),
-            Step::PeersChanged(ref epochs) => sentinels.search.epochs.lock().clone_from(epochs),
-            Step::PeerReport { agreed, named } => {
-                let agreed = sentinels.master_at(&reported(agreed).address);
-                let named = sentinels.master_at(&address(named));
-                effects.drops_peer = !peer::is_ours(sentinels, &named)
-                    && !peer::tolerate_disagreement(sentinels, &agreed, &named);
-            }
-            Step::NoSentinelAgrees => effects.starts_round = epoch.is_some(),
         }
-        effects.starts_round |= sentinels.hint.notified().now_or_never().is_some();
-        effects.closes_connections = self.server_changes.0.swap(0, Ordering::Relaxed) > 0;
         effects
     }
 
     /// Returns `None` before the first reply.
     pub(super) fn view(&self) -> Option<View> {
-        let _clock = self.clock.enter();
-        let sentinels = &self.sentinels;
-        let name = sentinels.current_server()?;
-        let port = name.rsplit(':').next()?.parse().ok()?;
+        let (choice, now) = (&self.choice, self.now);
+        let name = &choice.master()?.name;
+        let port = name.parse().unwrap();
+        let epoch = match choice.epoch() {
+            Epoch::Unknown => None,
+            Epoch::Known(epoch) => Some(epoch),
+        };
         Some(View {
-            master: Named {
-                port,
-                epoch: sentinels.known_epoch(),
-            },
-            is_blocked: !sentinels.is_current(&name),
-            reuses_round: sentinels.recently_reported().is_some(),
-            held_back_for: sentinels.failover_ends_by().map(|end| end - Instant::now()),
-            round_pause: sentinels.pause_before_next_round(),
+            master: Named { port, epoch },
+            is_blocked: !choice.is_usable(name),
+            reuses_round: choice.recently_named(now).is_some(),
+            held_back_for: choice.failover_ends_by(now).map(|end| end - now),
+            round_pause: choice.round_pause(now),
+            background_round_pause: choice.background_round_pause(now),
         })
+    }
+
+    fn reply(&self, round: Round) -> Reply {
+        Reply {
+            named: master(round.named),
+            round_began: self.now - round.took,
+            has_majority: round.has_majority,
+            is_failing_over: round.is_failing_over,
+        }
+    }
+}
+
+fn name(port: u16) -> &'static str {
+    ["1", "2", "3"][usize::from(port) - 1]
+}
+
+fn epoch(number: Option<u64>) -> Epoch {
+    number.map_or(Epoch::Unknown, Epoch::Known)
+}
+
+fn master(named: Named) -> Master {
+    let server = FoundServer {
+        address: ConnectionAddr::Tcp(String::new(), named.port),
+        name: name(named.port).into(),
+        dns_delay: Duration::ZERO,
+    };
+    Master {
+        server,
+        epoch: epoch(named.epoch),
     }
 }

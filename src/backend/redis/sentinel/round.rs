@@ -1,0 +1,212 @@
+//! Runs a round, which queries all listed sentinels concurrently and picks the best answer.
+
+use std::cmp::Reverse;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+
+use crate::backend::fan_out::FanOut;
+use crate::backend::redis::pool::endpoint::FoundServer;
+use crate::backend::redis::sentinel::Sentinels;
+use crate::backend::redis::sentinel::choice::Event;
+use crate::backend::redis::sentinel::client::{MasterAddress, QueryError, ReportedMaster};
+use crate::backend::redis::sentinel::epoch::Epoch;
+use crate::error::Fault;
+
+/// How long we keep accepting late replies after a round has ended.
+const LATE_REPLY_WINDOW: Duration = Duration::from_secs(1);
+/// How long to wait for the remaining sentinels after the first one has reported a master.
+const WAIT_FOR_OTHER_SENTINELS: Duration = Duration::from_millis(50);
+
+/// The requests that were still pending when a round ended.
+type OutstandingReplies = FanOut<Result<ReportedMaster, QueryError>>;
+
+impl Sentinels {
+    /// Queries the sentinels for the master and returns the server to use.
+    pub(super) async fn query_master(
+        self: &Arc<Self>,
+        deadline: Instant,
+    ) -> Result<FoundServer, Fault> {
+        let began = Instant::now();
+        let _ = self.first_round_started.set(());
+        let known_epoch = self.choice.lock().epoch();
+        let (reply, late) = self.run_round(known_epoch, deadline).await?;
+        self.handle(Event::Reply(self.to_reply(began, &reply)));
+        let server = self.choice.lock().master().cloned();
+        let server = server.expect("there is a master after the first reply");
+        if late.outstanding() > 0 {
+            tokio::spawn(Arc::clone(self).read_late_replies(began, reply.address.epoch, late));
+        }
+        Ok(FoundServer {
+            dns_delay: reply.dns_delay,
+            ..server
+        })
+    }
+
+    /// Waits for the sentinels that had not replied when the round ended. One of them may be the
+    /// only one that knows about a failover.
+    async fn read_late_replies(
+        self: Arc<Self>,
+        began: Instant,
+        mut epoch: Epoch,
+        mut late: OutstandingReplies,
+    ) {
+        let deadline = Instant::now() + LATE_REPLY_WINDOW;
+        while let Ok(Some((_, reply))) = timeout_at(deadline, late.next()).await {
+            if let Ok(reply) = reply
+                && reply.address.epoch.is_higher_than(epoch)
+            {
+                epoch = reply.address.epoch;
+                self.handle(Event::Reply(self.to_reply(began, &reply)));
+            }
+        }
+    }
+
+    /// Queries all sentinels for the master. Returns the reply with the highest epoch, along with
+    /// the requests that are still pending.
+    ///
+    /// A reply with an epoch lower than `known_epoch` may come from a sentinel that is partitioned
+    /// from the others. If those are the only replies so far, we wait for a better one until half
+    /// of the time before `deadline` has passed.
+    async fn run_round(
+        self: &Arc<Self>,
+        known_epoch: Epoch,
+        deadline: Instant,
+    ) -> Result<(ReportedMaster, OutstandingReplies), Fault> {
+        let halfway = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
+        let mut fan_out = FanOut::new();
+        for (number, sentinel) in self.all.iter().enumerate() {
+            let sentinel = Arc::clone(sentinel);
+            let this = Arc::clone(self);
+            fan_out.push(number, async move {
+                let reply = this.query(&sentinel, deadline).await;
+                // A round may have had little time, so only `check_while_suspect` records timeouts.
+                if !matches!(reply, Err(QueryError::TimedOut)) {
+                    sentinel.record(reply.as_ref().map(drop));
+                }
+                reply
+            });
+        }
+        // Until a sentinel has named a master, the round lasts as long as its queries.
+        let mut round_ends = None;
+        let mut may_all_be_stale = true;
+        let mut named: Vec<(usize, ReportedMaster)> = Vec::new();
+        let mut errors: Vec<_> = self.all.iter().map(|_| QueryError::TimedOut).collect();
+        while let Some((number, reply)) = next_reply(&mut fan_out, round_ends).await {
+            match &reply {
+                Err(error) if error.is_timeout() => self.all[number].mark_unresponsive(),
+                _ => self.all[number].on_reply(),
+            }
+            match reply {
+                Ok(reply) => {
+                    may_all_be_stale &= reply.address.epoch.is_lower_than(known_epoch);
+                    let wait_until = if may_all_be_stale {
+                        halfway + reply.dns_delay
+                    } else {
+                        Instant::now() + WAIT_FOR_OTHER_SENTINELS
+                    };
+                    round_ends = Some(wait_until.min(round_ends.unwrap_or(wait_until)));
+                    named.push((number, reply));
+                }
+                Err(error) => errors[number] = error,
+            }
+            let is_unresponsive = |number: usize| self.all[number].is_unresponsive();
+            if !may_all_be_stale && fan_out.servers().all(is_unresponsive) {
+                break;
+            }
+        }
+        for number in fan_out.servers() {
+            self.all[number].mark_unresponsive();
+        }
+        match best(named) {
+            Some(reply) => Ok((reply, fan_out)),
+            None => Err(self.no_master(&errors)),
+        }
+    }
+
+    /// Builds the fault for a round in which no sentinel reported a master, listing each sentinel's
+    /// error.
+    fn no_master(&self, errors: &[QueryError]) -> Fault {
+        let reasons = self.all.iter().zip(errors);
+        let reasons = reasons.map(|(sentinel, error)| format!("{}: {error}", sentinel.name));
+        let reasons = reasons.collect::<Vec<_>>().join("; ");
+        let master = &self.master_name;
+        let text = format!("no sentinel names a master {master:?}: {reasons}");
+        let permanent = errors.iter().all(QueryError::is_permanent);
+        let mut failures = self.all.iter().zip(errors);
+        let refusal_reason = failures.find_map(|(sentinel, error)| error.reason(sentinel));
+        Fault::new(permanent, &self.name, io::Error::other(text)).because(refusal_reason)
+    }
+}
+
+/// Waits for the next reply in a round, unless the round ends first.
+async fn next_reply<T>(replies: &mut FanOut<T>, round_ends: Option<Instant>) -> Option<(usize, T)> {
+    match round_ends {
+        Some(end) => timeout_at(end, replies.next()).await.ok()?,
+        None => replies.next().await,
+    }
+}
+
+/// Picks the reply with the highest epoch, because while the sentinels disagree, both servers claim to
+/// be the master. If several replies have that epoch, the most common one wins.
+fn best(named: Vec<(usize, ReportedMaster)>) -> Option<ReportedMaster> {
+    let replies = || named.iter().map(|(_, reply)| reply);
+    let votes =
+        |address: &MasterAddress| replies().filter(|other| other.address == *address).count();
+    let addresses = named.iter().map(|(number, reply)| (number, &reply.address));
+    let is_highest = |epoch| !replies().any(|other| other.address.epoch.is_higher_than(epoch));
+    let (_, address) = addresses
+        .filter(|(_, address)| is_highest(address.epoch))
+        .max_by_key(|&(number, address)| (votes(address), Reverse(number)))?;
+    Some(ReportedMaster {
+        address: address.clone(),
+        votes: votes(address),
+        is_failing_over: replies().any(|reply| reply.is_failing_over && reply.address == *address),
+        dns_delay: replies().map(|reply| reply.dns_delay).max()?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn named(port: u16, epoch: Option<u64>) -> MasterAddress {
+        MasterAddress {
+            host: "host".to_owned(),
+            port,
+            epoch: epoch.map_or(Epoch::Unknown, Epoch::Known),
+        }
+    }
+
+    fn best_of(replies: &[MasterAddress]) -> Option<u16> {
+        let replies = replies.iter().map(|address| ReportedMaster {
+            address: address.clone(),
+            votes: 1,
+            is_failing_over: false,
+            dns_delay: Duration::ZERO,
+        });
+        let replies = replies.enumerate().collect();
+        best(replies).map(|named| named.address.port)
+    }
+
+    #[test]
+    fn the_highest_epoch_wins_even_against_a_majority() {
+        let (old, new) = (named(1, Some(9)), named(2, Some(10)));
+        assert_eq!(best_of(&[old.clone(), old.clone(), new.clone()]), Some(2));
+        assert_eq!(best_of(&[new, old.clone(), old]), Some(2));
+    }
+
+    #[test]
+    fn without_epochs_the_most_common_reply_wins_and_ties_go_to_the_first() {
+        let (one, other) = (named(1, None), named(2, None));
+        assert_eq!(
+            best_of(&[one.clone(), other.clone(), other.clone()]),
+            Some(2)
+        );
+        assert_eq!(best_of(&[other.clone(), one.clone()]), Some(2));
+        assert_eq!(best_of(&[named(1, Some(0)), other.clone(), other]), Some(1));
+        assert_eq!(best_of(&[]), None);
+    }
+}
