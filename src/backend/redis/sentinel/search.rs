@@ -43,7 +43,11 @@ pub(super) async fn run(sentinels: &Arc<Sentinels>) {
     let mut heard_before = 0;
     let mut pace = Pace::new();
     loop {
-        peers.retain(|peer| peer.status() != Status::Ended);
+        // The number of peers does not show a loss if another one was added at the same time.
+        let ended = peers.extract_if(.., |peer| peer.status() == Status::Ended);
+        if ended.count() > 0 {
+            address.mark_suspect();
+        }
         let prompt: Vec<_> = peers.iter().filter_map(Peer::prompt_reply).collect();
         let heard = prompt.len();
         let up = prompt.iter().map(|reply| reply.sentinels_up).max();
