@@ -23,7 +23,7 @@
 //!   have already accepted one from a round that began later. While all sentinels are too slow for a
 //!   round, a single answer also counts as a reply, if it raises a known epoch.
 //! * **E2** A reply in our epoch or a higher one is accepted. If it names another server, **we switch
-//!   immediately**.
+//!   immediately**. Two unknown epochs are equal, so without epochs, any reply can make us switch.
 //! * **E3** A lower epoch never replaces a working master, because an old master may still grant
 //!   locks. If a majority names *our* master in a lower epoch, we accept that epoch, so that E2
 //!   applies to the next failover. We forget the higher one, so E2 then also applies to a stale
@@ -52,9 +52,12 @@
 //! Finally, a locker does not get stuck:
 //!
 //! * **E10** A round precedes each new connection to the master, unless one has just ended, and
-//!   follows each new subscription to a listed address. We start further rounds for E6 to E8, and in
-//!   two cases where we may be out of date: a sentinel that had failed gives an answer that would
-//!   change our epoch and no peer confirms ours, or we cannot find a peer with our master.
+//!   follows each new subscription to a listed address. We start further rounds for E6 to E8, and
+//!   when we may be out of date:
+//!   * We cannot find a peer with our master.
+//!   * No peer is in our epoch, and a sentinel that had failed names our master in another one.
+//!   * A sentinel that had failed names another server in a higher epoch, and its address is not
+//!     shared.
 //! * **E11** Once all sentinels agree and the other servers are demoted, a locker that keeps trying
 //!   to connect uses their master after at most [`TIME_TO_CATCH_UP`] and [`ROUNDS_FOR_MAJORITY`]
 //!   further attempts.
@@ -455,6 +458,7 @@ impl Current {
             let has_waited = now >= promotion.announced_at + TIME_TO_CONFIRM;
             // A higher epoch either names the new master, or shows that ours has been restored.
             if (began_afterwards && has_waited) || theirs.is_higher_than(ours) {
+                // Keep the announcement, so that `round_pause` continues to look for the new master.
                 promotion.is_blocking = false;
             }
         } else if began_afterwards {
@@ -495,8 +499,12 @@ impl Current {
         if !theirs.is_known() || !ours.is_known() || address.peer_epochs.contains(&ours) {
             return Vec::new();
         }
-        let seems_recreated = theirs.is_lower_than(ours) && self.is(&named.server.name);
-        start_round_if(theirs.is_higher_than(ours) || seems_recreated)
+        if self.is(&named.server.name) {
+            return start_round_if(theirs != ours);
+        }
+        // A shared address is checked again right after it has lowered our epoch, and may then lead
+        // to a stale sentinel. Our subscriptions and the search notice a real failover.
+        start_round_if(theirs.is_higher_than(ours) && !address.is_shared)
     }
 
     fn is(&self, server: &str) -> bool {

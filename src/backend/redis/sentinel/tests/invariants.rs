@@ -179,8 +179,8 @@ fn e10_a_round_is_only_started_for_a_reason() {
             Step::NoSentinelAgrees => assert_eq!(starts_round, ours.epoch.is_some()),
             Step::SentinelRecovered(named) => {
                 let are_known = named.epoch.is_some() && ours.epoch.is_some();
-                let is_news =
-                    named.epoch > ours.epoch || (named.port == ours.port && named != ours);
+                let is_news = (named.epoch > ours.epoch && !now.is_shared)
+                    || (named.port == ours.port && named != ours);
                 let is_confirmed = now.peers.contains(&ours.epoch);
                 assert_eq!(starts_round, are_known && is_news && !is_confirmed);
             }
