@@ -83,6 +83,7 @@ impl Processes {
 }
 
 /// Runs a case for each kind, both on Redis and in memory.
+#[expect(clippy::future_not_send, reason = "the cases run on the test's thread")]
 async fn on_both_stores(kinds: &[Kind], case: impl AsyncFn(Processes, Kind)) {
     let (server, memory) = (Server::start(), InMemory::new());
     let mut cases = Vec::new();
