@@ -503,7 +503,7 @@ impl Current {
             return start_round_if(theirs != ours);
         }
         // A shared address is checked again right after it has lowered our epoch, and may then lead
-        // to a stale sentinel. Our subscriptions and the search notice a real failover.
+        // to a stale sentinel. Our subscriptions and the search normally notice a real failover.
         start_round_if(theirs.is_higher_than(ours) && !address.is_shared)
     }
 
