@@ -77,10 +77,9 @@ async fn p1_new_sentinels_are_followed_if_the_round_after_subscribing_hangs() {
     assert_first_failover_is_followed(&locker, &[new]).await;
 }
 
-#[tokio::test]
-async fn p1_new_sentinels_are_followed_if_only_the_search_sees_the_last_old_one_go() {
-    let master = isolating_master();
-    let [old, mut new] = [(); 2].map(|()| sentinel_of(&master, 2));
+/// Returns a locker, its address, and an old and a new sentinel. Only the search hears the old one.
+async fn with_one_old_peer(master: &Server) -> (Locker, Proxy, [Server; 2]) {
+    let [old, mut new] = [(); 2].map(|()| sentinel_of(master, 2));
     let (locker, address) = connect(builder(), slice::from_ref(&new)).await;
     // Leave the ordinary subscription on the new sentinel, and everything else on the old one.
     new.recreate_sentinel();
@@ -88,10 +87,32 @@ async fn p1_new_sentinels_are_followed_if_only_the_search_sees_the_last_old_one_
     address.redirect_to(old.port);
     until_found(slice::from_ref(&old), 1).await;
     until_checked(&address).await;
+    new.monitor(master);
+    (locker, address, [old, new])
+}
 
-    new.monitor(&master);
+#[tokio::test]
+async fn p1_new_sentinels_are_followed_if_only_the_search_sees_the_last_old_one_go() {
+    let master = isolating_master();
+    let (locker, address, [old, new]) = with_one_old_peer(&master).await;
     address.redirect_to(new.port);
     drop(old);
+    until_checked(&address).await;
+    assert_first_failover_is_followed(&locker, &[new]).await;
+}
+
+#[tokio::test]
+async fn p1_new_sentinels_are_followed_if_the_last_old_one_goes_while_a_new_one_is_added() {
+    let master = isolating_master();
+    let (locker, address, [old, new]) = with_one_old_peer(&master).await;
+    let slow = link_to(&new);
+    slow.hold();
+    address.redirect_to(slow.port());
+    // This adds a sentinel to the count, so the search resumes.
+    announce(&old, &master, 2);
+    eventually("the search connects", || slow.accepted() > 0).await;
+    drop(old);
+    slow.pass();
     until_checked(&address).await;
     assert_first_failover_is_followed(&locker, &[new]).await;
 }

@@ -8,7 +8,7 @@
 //! We never connect to the addresses that the sentinels report for each other. Those may be behind
 //! NAT or missing from the certificate, or may now belong to a host that must not get the password.
 
-use std::mem;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,25 +40,25 @@ pub(super) async fn run(sentinels: &Arc<Sentinels>) {
     address.has_peers.wait().await;
     let peer_changed = Arc::new(Notify::new());
     let mut peers: Vec<Peer> = Vec::new();
-    let mut heard_before = 0;
+    let mut heard_before = HashSet::new();
     let mut pace = Pace::new();
     loop {
-        // The number of peers does not show a loss if another one was added at the same time.
-        let ended = peers.extract_if(.., |peer| peer.status() == Status::Ended);
-        if ended.count() > 0 {
-            address.mark_suspect();
-        }
-        let prompt: Vec<_> = peers.iter().filter_map(Peer::prompt_reply).collect();
-        let heard = prompt.len();
+        peers.retain(|peer| peer.status() != Status::Ended);
+        let (heard, prompt): (HashSet<_>, Vec<_>) = peers
+            .iter()
+            .filter_map(|peer| Some((peer.run_id.clone(), peer.prompt_reply()?)))
+            .unzip();
         let up = prompt.iter().map(|reply| reply.sentinels_up).max();
         let epochs = prompt.iter().map(|reply| reply.epoch).collect();
         sentinels.handle(Event::PeersChanged { epochs });
-        if heard < mem::replace(&mut heard_before, heard) {
+        // Counting the peers would not show a loss if another one was added at the same time.
+        if !heard_before.is_subset(&heard) {
             address.mark_suspect();
             pace.restart();
         }
-        pace.observe(peers.len(), heard, up);
-        let is_complete = up.is_some_and(|up| heard >= up);
+        heard_before = heard;
+        pace.observe(peers.len(), prompt.len(), up);
+        let is_complete = up.is_some_and(|up| prompt.len() >= up);
         if is_complete {
             // The late ones have been replaced, or the others consider them down.
             peers.retain(Peer::is_prompt);
