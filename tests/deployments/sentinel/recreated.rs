@@ -177,6 +177,43 @@ async fn p1_replacing_one_sentinel_behind_an_address_does_not_let_a_stale_one_wi
 }
 
 #[tokio::test]
+async fn p1_checking_new_sentinels_behind_one_address_does_not_let_a_stale_one_win() {
+    let (earlier, master) = (isolating_master(), isolating_master());
+    let stale = sentinel_of(&earlier, 1);
+    let (locker, address, [old, new]) = with_one_old_peer(&master).await;
+    address.redirect_to(new.port);
+    drop(old);
+    until_checked(&address).await;
+
+    address.redirect_to(stale.port);
+    reconnect(&master).await;
+    assert!(locks_on(&locker, &master).await);
+    address.redirect_to(new.port);
+    assert_first_failover_is_followed(&locker, &[new]).await;
+}
+
+#[tokio::test]
+async fn p1_checking_new_listed_sentinels_does_not_let_one_that_was_cut_off_win() {
+    let (old, master) = (isolating_master(), isolating_master());
+    let mut sentinels = [(&master, 2), (&master, 2), (&old, 1)].map(|(of, at)| sentinel_of(of, at));
+    let links = sentinels.each_ref().map(link_to);
+    links[2].refuse();
+    let locker = connect_to_listed(&links).await;
+    let new = &mut sentinels[..2];
+    new.iter_mut().for_each(Server::recreate_sentinel);
+    join_all(new.iter().map(|it| until_listening(it, 1))).await;
+    // Let the rounds that follow the subscriptions fail.
+    until_quiet_for(&links[0], SECOND).await;
+    new.iter().for_each(|it| it.monitor(&master));
+    until_checked(&links[0]).await;
+
+    links[2].pass();
+    until_listening(&sentinels[2], 1).await;
+    reconnect(&master).await;
+    assert!(locks_on(&locker, &master).await);
+}
+
+#[tokio::test]
 async fn a_sentinel_that_keeps_disagreeing_causes_fewer_and_fewer_rounds() {
     let master = isolating_master();
     let sentinels = [2, 2, 0].map(|epoch| sentinel_of(&master, epoch));

@@ -11,9 +11,10 @@
 //! * A *round* queries all listed addresses. Its *reply* is the answer with the highest epoch, or the
 //!   most common of those. A late answer with a higher epoch is another reply of the same round. A
 //!   reply has a *majority* if more than half of the listed addresses gave it.
-//! * If only one address is listed, it may be *shared* by several sentinels. Each round then reaches
-//!   just one of them, so every reply has a majority. A *peer* is a sentinel behind that address
-//!   that we stay connected to, and poll every second.
+//! * If only one address is listed and there are several sentinels, we assume that it is *shared* by
+//!   them. Each round reaches just one of them, so every reply has a majority. A *peer* is a sentinel
+//!   behind that address that we stay connected to, and poll every second.
+//! * A listed address has *recovered* when it answers after a failure, or after we lost a peer.
 //!
 //! # Invariants
 //!
@@ -22,12 +23,13 @@
 //! * **E1** Only a reply names a master. Announcements and peers never do. A reply is ignored if we
 //!   have already accepted one from a round that began later. While all sentinels are too slow for a
 //!   round, a single answer also counts as a reply, if it raises a known epoch.
-//! * **E2** A reply in our epoch or a higher one is accepted. If it names another server, **we switch
-//!   immediately**. Two unknown epochs are equal, so without epochs, any reply can make us switch.
+//! * **E2** A reply in our epoch or a higher one is accepted, except as in E12. If it names another
+//!   server, **we switch immediately**. Two unknown epochs are equal, so without epochs, any reply can
+//!   make us switch.
 //! * **E3** A lower epoch never replaces a working master, because an old master may still grant
 //!   locks. If a majority names *our* master in a lower epoch, we accept that epoch, so that E2
-//!   applies to the next failover. We forget the higher one, so E2 then also applies to a stale
-//!   sentinel whose epoch lies in between.
+//!   applies to the next failover. It then also applies to a stale sentinel whose epoch lies in
+//!   between.
 //! * **E4** If a majority names *another* server in a lower epoch, it is our *fallback* until the next
 //!   reply. **We switch if connecting to our master fails** in that time.
 //!
@@ -55,12 +57,16 @@
 //!   follows each new subscription to a listed address. We start further rounds for E6 to E8, and
 //!   when we may be out of date:
 //!   * We cannot find a peer with our master.
-//!   * No peer is in our epoch, and a sentinel that had failed names our master in another one.
-//!   * A sentinel that had failed names another server in a higher epoch, and its address is not
-//!     shared.
+//!   * No peer is in our epoch, and a recovered address names our master in another one. This round
+//!     is an *epoch check*.
+//!   * A recovered address that is not shared names another server in a higher epoch.
 //! * **E11** Once all sentinels agree and the other servers are demoted, a locker that keeps trying
 //!   to connect uses their master after at most [`TIME_TO_CATCH_UP`] and [`ROUNDS_FOR_MAJORITY`]
 //!   further attempts.
+//! * **E12** An epoch check never lets a stale sentinel win. Until we accept the reply of an ordinary
+//!   round, a reply that names another server below our epoch from before the check counts as a lower
+//!   epoch (E3, E4). E2 still applies if our master is blocked, or if the reply has a majority and
+//!   the address is not shared.
 
 use std::mem;
 use std::sync::Arc;
@@ -107,7 +113,7 @@ pub(super) enum Event<'a> {
     FailoverBegun { old: &'a str },
     /// A sentinel has announced that `old` has been replaced.
     Promotion { old: &'a str },
-    /// A sentinel that had failed is answering again.
+    /// A listed address has recovered.
     SentinelRecovered { named: Master },
     /// Only one address is listed, and there are other sentinels.
     AddressIsShared,
@@ -123,6 +129,8 @@ pub(super) enum Event<'a> {
 #[derive(PartialEq, Eq)]
 pub(super) enum Action {
     StartRound,
+    /// Run a round of the kind [`RoundKind::EpochCheck`].
+    CheckEpoch,
     /// Close the connections to every server that is not [usable](MasterChoice::is_usable).
     CloseConnections,
     /// Stop listening to the peer that disagrees.
@@ -143,8 +151,16 @@ pub(super) struct Master {
     pub(super) epoch: Epoch,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RoundKind {
+    Ordinary,
+    /// Finds out whether the sentinels have been recreated (E10, E12).
+    EpochCheck,
+}
+
 pub(super) struct Reply {
     pub(super) named: Master,
+    pub(super) round_kind: RoundKind,
     pub(super) round_began: Instant,
     pub(super) has_majority: bool,
     /// Whether a sentinel has started a failover of the named master.
@@ -169,6 +185,8 @@ struct Address {
 /// Our master, and what we have heard since we switched to it.
 struct Current {
     master: Master,
+    /// Our epoch if we leave out the epoch checks that named this master (E12).
+    confirmed_epoch: Epoch,
     previous: Option<Previous>,
     /// The start of the last round whose reply we accepted (E1).
     accepted_round_began: Instant,
@@ -290,6 +308,7 @@ impl MasterChoice {
 impl Current {
     fn new(master: Master, round_began: Instant, now: Instant) -> Self {
         Self {
+            confirmed_epoch: master.epoch,
             master,
             previous: None,
             accepted_round_began: round_began,
@@ -333,8 +352,9 @@ impl Current {
         if address.is_shared && self.is_lagging(&reply.named, reply.round_began) {
             return Vec::new();
         }
+        let may_be_stale = self.may_be_stale(&reply, address);
         self.try_lift_block(&reply, address, now);
-        if reply.named.epoch.is_lower_than(self.master.epoch) {
+        if may_be_stale || reply.named.epoch.is_lower_than(self.master.epoch) {
             return self.on_lower_epoch(reply, address);
         }
         // E2: the reply is at least as recent as what we know.
@@ -343,6 +363,14 @@ impl Current {
             return Vec::new();
         }
         self.switch_to(reply.named, reply.round_began, now)
+    }
+
+    /// E12: the epoch alone cannot tell a stale sentinel from a failover by recreated ones.
+    fn may_be_stale(&self, reply: &Reply, address: &Address) -> bool {
+        let is_corroborated = self.is_blocked() || (reply.has_majority && !address.is_shared);
+        !is_corroborated
+            && !self.is(&reply.named.server.name)
+            && reply.named.epoch.is_lower_than(self.confirmed_epoch)
     }
 
     /// E3, E4: keeps our master, whichever server the reply names.
@@ -407,6 +435,9 @@ impl Current {
 
     fn accept_epoch(&mut self, reply: &Reply) {
         self.master.epoch = reply.named.epoch;
+        if reply.round_kind == RoundKind::Ordinary {
+            self.confirmed_epoch = reply.named.epoch;
+        }
         self.accepted_round_began = reply.round_began;
         self.dissent = Dissent::default();
     }
@@ -500,10 +531,10 @@ impl Current {
             return Vec::new();
         }
         if self.is(&named.server.name) {
-            return start_round_if(theirs != ours);
+            return Vec::from_iter((theirs != ours).then_some(Action::CheckEpoch));
         }
-        // A shared address is checked again right after it has lowered our epoch, and may then lead
-        // to a stale sentinel. Our subscriptions and the search normally notice a real failover.
+        // A shared address may have led to a stale sentinel, and further rounds would end the
+        // protection of E12. Our subscriptions and the search normally notice a real failover.
         start_round_if(theirs.is_higher_than(ours) && !address.is_shared)
     }
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::MIN_FIRST_CONNECT_TIMEOUT;
 use crate::backend::redis::sentinel::announcements::{ATTEMPT, PROMOTION, SWITCH, on_message};
-use crate::backend::redis::sentinel::choice::{Action, Event};
+use crate::backend::redis::sentinel::choice::{Action, Event, RoundKind};
 use crate::backend::redis::sentinel::client::{QueryError, Sentinel, is_refusal};
 use crate::backend::redis::sentinel::{Sentinels, search};
 use crate::util::backoff::Backoff;
@@ -78,13 +78,18 @@ pub(super) async fn query_on_hints(sentinels: &Arc<Sentinels>) {
             Some(pause) => _ = timeout(pause, hint).await,
             None => hint.await,
         }
-        let this = Arc::clone(sentinels);
-        let deadline = Instant::now() + this.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT);
-        let round = tokio::spawn(async move { this.query_master(deadline).await });
-        // A slow round continues in the background, so that it does not delay the next hint. Errors
-        // can be ignored, because the next connection attempt runs another round.
-        let _ = timeout(sentinels.command_timeout, round).await;
+        start_round(sentinels, RoundKind::Ordinary).await;
     }
+}
+
+/// Starts a round, and waits for it for up to the command timeout.
+async fn start_round(sentinels: &Arc<Sentinels>, kind: RoundKind) {
+    let this = Arc::clone(sentinels);
+    let deadline = Instant::now() + this.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT);
+    let round = tokio::spawn(async move { this.query_master(kind, deadline).await });
+    // A slow round continues in the background, so that it does not delay the next one. Errors can
+    // be ignored, because the next connection attempt runs another round.
+    let _ = timeout(sentinels.command_timeout, round).await;
 }
 
 /// Listens to one sentinel, and subscribes again whenever the subscription fails or is late. Never
@@ -118,12 +123,12 @@ async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
     }
 }
 
-/// Keeps querying a sentinel after a subscription or a query has failed. This keeps its health up to
-/// date, and shows whether it has come back in another epoch. Never returns.
+/// Keeps querying a sentinel after a subscription, a query or a peer has failed. This keeps its health
+/// up to date, and shows whether it has come back in another epoch. Never returns.
 ///
 /// Rounds are too rare for that. The subscription cannot stand in for them, because it needs
 /// optional permissions, and works even on a sentinel that does not know the master.
-async fn check_while_suspect(sentinels: &Sentinels, sentinel: &Sentinel) {
+async fn check_while_suspect(sentinels: &Arc<Sentinels>, sentinel: &Sentinel) {
     let mut pauses = Backoff::new(FIRST_DISAGREEMENT_PAUSE, MAX_DISAGREEMENT_PAUSE);
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -139,11 +144,14 @@ async fn check_while_suspect(sentinels: &Sentinels, sentinel: &Sentinel) {
         };
         let named = sentinels.master_at(&reply.address);
         let actions = sentinels.handle(Event::SentinelRecovered { named });
-        if actions.contains(&Action::StartRound) {
-            // The round may fail, or come before most of the sentinels know the master.
-            sentinel.mark_suspect();
-            sleep(pauses.next()).await;
+        if actions.contains(&Action::CheckEpoch) {
+            start_round(sentinels, RoundKind::EpochCheck).await;
+        } else if !actions.contains(&Action::StartRound) {
+            continue;
         }
+        // The round may fail, or come before most of the sentinels know the master.
+        sentinel.mark_suspect();
+        sleep(pauses.next()).await;
     }
 }
 
@@ -160,7 +168,8 @@ async fn query_patiently(sentinels: &Sentinels, sentinel: &Sentinel) {
         let began = Instant::now();
         let deadline = began + PATIENT_QUERY_TIMEOUT;
         if let Ok(reply) = sentinels.query(sentinel, deadline).await {
-            sentinels.handle(Event::PatientReply(sentinels.to_reply(began, &reply)));
+            let reply = sentinels.to_reply(RoundKind::Ordinary, began, &reply);
+            sentinels.handle(Event::PatientReply(reply));
         }
     }
 }

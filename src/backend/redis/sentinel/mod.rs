@@ -48,7 +48,9 @@ use crate::backend::redis::pool::Connections;
 use crate::backend::redis::pool::endpoint::{Endpoint, FoundServer, with_same_tls};
 use crate::backend::redis::pool::lookups::Lookups;
 use crate::backend::redis::pool::settings::ConnectOptions;
-use crate::backend::redis::sentinel::choice::{Action, Event, Master, MasterChoice, Reply};
+use crate::backend::redis::sentinel::choice::{
+    Action, Event, Master, MasterChoice, Reply, RoundKind,
+};
 use crate::backend::redis::sentinel::client::{
     MasterAddress, QueryError, ReportedMaster, Sentinel,
 };
@@ -124,8 +126,8 @@ impl Sentinels {
                 Action::LogStaleMaster { kept, named } => {
                     report_stale_master(Arc::clone(kept), Arc::clone(named));
                 }
-                // The caller is that peer's task.
-                Action::DropPeer => {}
+                // The caller performs these, because it is the task for that sentinel.
+                Action::CheckEpoch | Action::DropPeer => {}
             }
         }
         actions
@@ -144,9 +146,15 @@ impl Sentinels {
         Ok(reported)
     }
 
-    fn to_reply(&self, round_began: Instant, reported: &ReportedMaster) -> Reply {
+    fn to_reply(
+        &self,
+        round_kind: RoundKind,
+        round_began: Instant,
+        reported: &ReportedMaster,
+    ) -> Reply {
         Reply {
             named: self.master_at(&reported.address),
+            round_kind,
             round_began,
             has_majority: reported.votes > self.all.len() / 2,
             is_failing_over: reported.is_failing_over,
@@ -210,7 +218,7 @@ impl Endpoint for Arc<Sentinels> {
             if let Some(server) = self.recently_named() {
                 return Ok(Some(server));
             }
-            let server = self.query_master(deadline).await?;
+            let server = self.query_master(RoundKind::Ordinary, deadline).await?;
             if !self.is_current(&server.name)
                 && let Some(pause) = self.round_pause()
             {

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::backend::fan_out::FanOut;
 use crate::backend::redis::pool::endpoint::FoundServer;
 use crate::backend::redis::sentinel::Sentinels;
-use crate::backend::redis::sentinel::choice::Event;
+use crate::backend::redis::sentinel::choice::{Event, RoundKind};
 use crate::backend::redis::sentinel::client::{MasterAddress, QueryError, ReportedMaster};
 use crate::backend::redis::sentinel::epoch::Epoch;
 use crate::error::Fault;
@@ -27,17 +27,19 @@ impl Sentinels {
     /// Queries the sentinels for the master and returns the server to use.
     pub(super) async fn query_master(
         self: &Arc<Self>,
+        kind: RoundKind,
         deadline: Instant,
     ) -> Result<FoundServer, Fault> {
         let began = Instant::now();
         let _ = self.first_round_started.set(());
         let known_epoch = self.choice.lock().epoch();
         let (reply, late) = self.run_round(known_epoch, deadline).await?;
-        self.handle(Event::Reply(self.to_reply(began, &reply)));
+        self.handle(Event::Reply(self.to_reply(kind, began, &reply)));
         let server = self.choice.lock().master().cloned();
         let server = server.expect("there is a master after the first reply");
         if late.outstanding() > 0 {
-            tokio::spawn(Arc::clone(self).read_late_replies(began, reply.address.epoch, late));
+            let epoch = reply.address.epoch;
+            tokio::spawn(Arc::clone(self).read_late_replies(kind, began, epoch, late));
         }
         Ok(FoundServer {
             dns_delay: reply.dns_delay,
@@ -49,6 +51,7 @@ impl Sentinels {
     /// only one that knows about a failover.
     async fn read_late_replies(
         self: Arc<Self>,
+        kind: RoundKind,
         began: Instant,
         mut epoch: Epoch,
         mut late: OutstandingReplies,
@@ -59,7 +62,7 @@ impl Sentinels {
                 && reply.address.epoch.is_higher_than(epoch)
             {
                 epoch = reply.address.epoch;
-                self.handle(Event::Reply(self.to_reply(began, &reply)));
+                self.handle(Event::Reply(self.to_reply(kind, began, &reply)));
             }
         }
     }

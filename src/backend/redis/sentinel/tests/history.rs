@@ -144,6 +144,10 @@ impl Drop for History {
 pub(super) struct Past<'a>(&'a [Record]);
 
 impl<'a> Past<'a> {
+    pub(super) fn first(self) -> &'a Record {
+        &self.0[0]
+    }
+
     pub(super) fn last(self, matches: impl Fn(&Record) -> bool) -> Option<&'a Record> {
         self.0.iter().rfind(|record| matches(record))
     }

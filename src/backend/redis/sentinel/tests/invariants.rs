@@ -1,12 +1,12 @@
-//! Checks the invariants E1 to E11 against generated histories.
+//! Checks the invariants E1 to E12 against generated histories.
 
 use std::time::Duration;
 
 use super::history::{History, Past, Record, for_each_step};
 use super::steps::{Named, Round, Step};
 use crate::backend::redis::sentinel::choice::{
-    MAX_FAILOVER, REPORT_LIFETIME, ROUND_REUSE_WINDOW, ROUNDS_FOR_MAJORITY, TIME_TO_CATCH_UP,
-    TIME_TO_CONFIRM,
+    MAX_FAILOVER, REPORT_LIFETIME, ROUND_REUSE_WINDOW, ROUNDS_FOR_MAJORITY, RoundKind,
+    TIME_TO_CATCH_UP, TIME_TO_CONFIRM,
 };
 
 #[test]
@@ -21,8 +21,8 @@ fn e1_only_the_latest_reply_names_a_master() {
 
 #[test]
 fn e2_a_reply_in_our_epoch_or_a_higher_one_is_accepted() {
-    for_each_step(|now, _| {
-        if now.reply.is_some() && !has_lower_epoch(now) {
+    for_each_step(|now, past| {
+        if now.reply.is_some() && !has_lower_epoch(now) && !may_be_stale(now, past) {
             assert!(now.accepts());
         }
     });
@@ -179,10 +179,10 @@ fn e10_a_round_is_only_started_for_a_reason() {
             Step::NoSentinelAgrees => assert_eq!(starts_round, ours.epoch.is_some()),
             Step::SentinelRecovered(named) => {
                 let are_known = named.epoch.is_some() && ours.epoch.is_some();
-                let is_news = (named.epoch > ours.epoch && !now.is_shared)
-                    || (named.port == ours.port && named != ours);
-                let is_confirmed = now.peers.contains(&ours.epoch);
-                assert_eq!(starts_round, are_known && is_news && !is_confirmed);
+                let is_news = are_known && named != ours && !now.peers.contains(&ours.epoch);
+                let is_failover = named.port != ours.port && named.epoch > ours.epoch;
+                assert_eq!(starts_round, is_news && is_failover && !now.is_shared);
+                assert_eq!(now.effects.checks_epoch, is_news && named.port == ours.port);
             }
             Step::Reply(reply) if starts_round => {
                 assert!(now.is_shared && past.predecessor() == Some(reply.named.port));
@@ -233,10 +233,14 @@ fn e10_the_first_failover_of_recreated_sentinels_is_followed() {
         history.push(Step::Wait(TIME_TO_CATCH_UP));
         if history
             .push(Step::SentinelRecovered(recreated))
-            .starts_round
+            .checks_epoch
         {
-            history.push(Step::Reply(Round::unanimous(recreated)));
+            history.push(Step::Reply(Round {
+                kind: RoundKind::EpochCheck,
+                ..Round::unanimous(recreated)
+            }));
         }
+        history.push(Step::Promotion(port));
         let promoted = Named {
             port: port % 3 + 1,
             epoch: Some(1),
@@ -272,6 +276,11 @@ fn e11_sentinels_that_agree_are_followed_within_a_bounded_time() {
 }
 
 #[test]
+fn e12_an_epoch_check_does_not_let_a_stale_sentinel_win() {
+    for_each_step(|now, past| assert!(!(may_be_stale(now, past) && now.switches())));
+}
+
+#[test]
 fn each_switch_is_logged_and_a_stale_master_is_logged_once() {
     for_each_step(|now, past| {
         assert_eq!(now.effects.logs_switch, now.switches());
@@ -291,6 +300,19 @@ fn has_lower_epoch(record: &Record) -> bool {
     record
         .reply
         .is_some_and(|reply| reply.named.epoch < record.before.master.epoch)
+}
+
+/// Returns whether a minority names another server, unannounced, and in an epoch that we would
+/// consider lower if there had been no epoch checks.
+fn may_be_stale(record: &Record, past: Past<'_>) -> bool {
+    let is_ordinary = |it: &Record| it.reply.is_some_and(|it| it.kind == RoundKind::Ordinary);
+    let confirmation = past.last(|it| it.switches() || (it.accepts() && is_ordinary(it)));
+    let confirmed = confirmation.unwrap_or(past.first()).after.master;
+    record.reply.is_some_and(|reply| {
+        let is_minority = record.is_shared || !reply.has_majority;
+        let is_earlier = reply.named.port != confirmed.port && reply.named.epoch < confirmed.epoch;
+        is_minority && is_earlier && !record.before.is_blocked
+    })
 }
 
 /// Returns the last switch, if sentinels could still be lagging when the round of `reply` began.

@@ -65,7 +65,8 @@ fn server(port: u16) -> String {
 }
 
 fn update(sentinels: &Sentinels, round_began: Instant, reported: &ReportedMaster) {
-    sentinels.handle(Event::Reply(sentinels.to_reply(round_began, reported)));
+    let reply = sentinels.to_reply(RoundKind::Ordinary, round_began, reported);
+    sentinels.handle(Event::Reply(reply));
 }
 
 #[test]

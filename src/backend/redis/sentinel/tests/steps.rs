@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
+use crate::backend::redis::sentinel::choice::RoundKind;
+
 /// These add up to times just below, at and above each limit.
 const WAIT_MILLIS: [u64; 11] = [1, 10, 99, 100, 499, 500, 1000, 2000, 2999, 4999, 5000];
 const ROUND_MILLIS: [u64; 8] = [0, 0, 0, 0, 1, 50, 500, 3000];
@@ -24,6 +26,7 @@ pub(super) struct Named {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Round {
     pub(super) named: Named,
+    pub(super) kind: RoundKind,
     pub(super) took: Duration,
     pub(super) has_majority: bool,
     pub(super) is_failing_over: bool,
@@ -33,6 +36,7 @@ impl Round {
     pub(super) fn unanimous(named: Named) -> Self {
         Self {
             named,
+            kind: RoundKind::Ordinary,
             took: Duration::ZERO,
             has_majority: true,
             is_failing_over: false,
@@ -106,6 +110,10 @@ impl Generator {
     pub(super) fn round(&mut self, ours: Named) -> Round {
         Round {
             named: self.named(ours),
+            kind: match self.rng.u8(..4) {
+                0 => RoundKind::EpochCheck,
+                _ => RoundKind::Ordinary,
+            },
             took: self.duration(&ROUND_MILLIS),
             has_majority: self.addresses == Addresses::One || self.rng.bool(),
             is_failing_over: self.rng.u8(..5) == 0,

@@ -25,6 +25,7 @@ pub(super) struct View {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Effects {
     pub(super) starts_round: bool,
+    pub(super) checks_epoch: bool,
     pub(super) closes_connections: bool,
     pub(super) drops_peer: bool,
     pub(super) logs_switch: bool,
@@ -79,6 +80,7 @@ impl Subject {
         for action in self.choice.handle(event, self.now) {
             match action {
                 Action::StartRound => effects.starts_round = true,
+                Action::CheckEpoch => effects.checks_epoch = true,
                 Action::CloseConnections => effects.closes_connections = true,
                 Action::DropPeer => effects.drops_peer = true,
                 Action::LogSwitch { .. } => effects.logs_switch = true,
@@ -110,6 +112,7 @@ impl Subject {
     fn reply(&self, round: Round) -> Reply {
         Reply {
             named: master(round.named),
+            round_kind: round.kind,
             round_began: self.now - round.took,
             has_majority: round.has_majority,
             is_failing_over: round.is_failing_over,
