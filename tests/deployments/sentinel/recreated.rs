@@ -4,7 +4,7 @@ use std::slice;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlease::Locker;
+use redlease::{Builder, Locker};
 use testkit::*;
 use tokio::time::sleep;
 
@@ -78,9 +78,9 @@ async fn p1_new_sentinels_are_followed_if_the_round_after_subscribing_hangs() {
 }
 
 /// Returns a locker, its address, and an old and a new sentinel. Only the search hears the old one.
-async fn with_one_old_peer(master: &Server) -> (Locker, Proxy, [Server; 2]) {
+async fn with_one_old_peer(builder: Builder, master: &Server) -> (Locker, Proxy, [Server; 2]) {
     let [old, mut new] = [(); 2].map(|()| sentinel_of(master, 2));
-    let (locker, address) = connect(builder(), slice::from_ref(&new)).await;
+    let (locker, address) = connect(builder, slice::from_ref(&new)).await;
     // Leave the ordinary subscription on the new sentinel, and everything else on the old one.
     new.recreate_sentinel();
     until_listening(&new, 1).await;
@@ -94,7 +94,7 @@ async fn with_one_old_peer(master: &Server) -> (Locker, Proxy, [Server; 2]) {
 #[tokio::test]
 async fn p1_new_sentinels_are_followed_if_only_the_search_sees_the_last_old_one_go() {
     let master = isolating_master();
-    let (locker, address, [old, new]) = with_one_old_peer(&master).await;
+    let (locker, address, [old, new]) = with_one_old_peer(builder(), &master).await;
     address.redirect_to(new.port);
     drop(old);
     until_checked(&address).await;
@@ -102,16 +102,20 @@ async fn p1_new_sentinels_are_followed_if_only_the_search_sees_the_last_old_one_
 }
 
 #[tokio::test]
-async fn p1_new_sentinels_are_followed_if_the_last_old_one_goes_while_a_new_one_is_added() {
+async fn p1_new_sentinels_are_followed_if_the_last_old_one_freezes_while_a_new_one_is_added() {
     let master = isolating_master();
-    let (locker, address, [old, new]) = with_one_old_peer(&master).await;
+    let builder = builder().command_timeout(2 * SECOND);
+    let (locker, address, [old, new]) = with_one_old_peer(builder, &master).await;
+    // Each step of adding the new peer is in time, but the old one is late before the last of them.
     let slow = link_to(&new);
-    slow.hold();
+    slow.set(Mode::Pass, Mode::Delay(SECOND));
     address.redirect_to(slow.port());
     // This adds a sentinel to the count, so the search resumes.
     announce(&old, &master, 2);
     eventually("the search connects", || slow.accepted() > 0).await;
-    drop(old);
+    old.freeze();
+    address.redirect_to(new.port);
+    until_found(slice::from_ref(&new), 1).await;
     slow.pass();
     until_checked(&address).await;
     assert_first_failover_is_followed(&locker, &[new]).await;
@@ -180,7 +184,7 @@ async fn p1_replacing_one_sentinel_behind_an_address_does_not_let_a_stale_one_wi
 async fn p1_checking_new_sentinels_behind_one_address_does_not_let_a_stale_one_win() {
     let (earlier, master) = (isolating_master(), isolating_master());
     let stale = sentinel_of(&earlier, 1);
-    let (locker, address, [old, new]) = with_one_old_peer(&master).await;
+    let (locker, address, [old, new]) = with_one_old_peer(builder(), &master).await;
     address.redirect_to(new.port);
     drop(old);
     until_checked(&address).await;
@@ -207,8 +211,11 @@ async fn p1_checking_new_listed_sentinels_does_not_let_one_that_was_cut_off_win(
     new.iter().for_each(|it| it.monitor(&master));
     until_checked(&links[0]).await;
 
+    // A round must not confirm the lower epoch and then accept the stale sentinel's late answer.
     links[2].pass();
+    links[2].set(Mode::Pass, Mode::Delay(SECOND / 10));
     until_listening(&sentinels[2], 1).await;
+    until_quiet_for(&links[2], SECOND).await;
     reconnect(&master).await;
     assert!(locks_on(&locker, &master).await);
 }

@@ -29,7 +29,7 @@
 //! * **E3** A lower epoch never replaces a working master, because an old master may still grant
 //!   locks. If a majority names *our* master in a lower epoch, we accept that epoch, so that E2
 //!   applies to the next failover. It then also applies to a stale sentinel whose epoch lies in
-//!   between.
+//!   between, except as in E12.
 //! * **E4** If a majority names *another* server in a lower epoch, it is our *fallback* until the next
 //!   reply. **We switch if connecting to our master fails** in that time.
 //!
@@ -63,10 +63,11 @@
 //! * **E11** Once all sentinels agree and the other servers are demoted, a locker that keeps trying
 //!   to connect uses their master after at most [`TIME_TO_CATCH_UP`] and [`ROUNDS_FOR_MAJORITY`]
 //!   further attempts.
-//! * **E12** An epoch check never lets a stale sentinel win. Until we accept the reply of an ordinary
-//!   round, a reply that names another server below our epoch from before the check counts as a lower
-//!   epoch (E3, E4). E2 still applies if our master is blocked, or if the reply has a majority and
-//!   the address is not shared.
+//! * **E12** An epoch check alone does not let a stale sentinel win. Our earlier epoch remains the
+//!   *confirmed* one until we switch, or accept the reply of any other round. E3 and E4 apply to a
+//!   reply that names another server in a lower epoch than that. There are two exceptions, in which
+//!   we trust any reply that E2 allows: our master is blocked, or the reply has a majority and the
+//!   address is not shared.
 
 use std::mem;
 use std::sync::Arc;
@@ -262,6 +263,16 @@ impl MasterChoice {
     pub(super) fn epoch(&self) -> Epoch {
         let current = self.current.as_ref();
         current.map_or(Epoch::Unknown, |current| current.master.epoch)
+    }
+
+    /// Returns the epoch that a round should wait for. If it ended sooner, its reply would confirm a
+    /// lower epoch, and a stale sentinel's late answer would then win (E12).
+    pub(super) fn expected_epoch(&self) -> Epoch {
+        let unblocked = self.current.iter().find(|current| !current.is_blocked());
+        let confirmed = unblocked.map(|current| current.confirmed_epoch);
+        confirmed
+            .filter(|confirmed| confirmed.is_higher_than(self.epoch()))
+            .unwrap_or(self.epoch())
     }
 
     /// Returns whether `server` is our master, even if it is blocked.
