@@ -23,13 +23,12 @@
 //! * **E1** Only a reply names a master. Announcements and peers never do. A reply is ignored if we
 //!   have already accepted one from a round that began later. While all sentinels are too slow for a
 //!   round, a single answer also counts as a reply, if it raises a known epoch.
-//! * **E2** A reply in our epoch or a higher one is accepted, except as in E12. If it names another
-//!   server, **we switch immediately**. Two unknown epochs are equal, so without epochs, any reply can
-//!   make us switch.
+//! * **E2** A reply in our epoch or a higher one is accepted. If it names another server, **we switch
+//!   immediately**. Two unknown epochs are equal, so without epochs, any reply can make us switch.
 //! * **E3** A lower epoch never replaces a working master, because an old master may still grant
 //!   locks. If a majority names *our* master in a lower epoch, we accept that epoch, so that E2
 //!   applies to the next failover. It then also applies to a stale sentinel whose epoch lies in
-//!   between, except as in E12.
+//!   between, which is why E12 delays this for an epoch check.
 //! * **E4** If a majority names *another* server in a lower epoch, it is our *fallback* until the next
 //!   reply. **We switch if connecting to our master fails** in that time.
 //!
@@ -63,11 +62,11 @@
 //! * **E11** Once all sentinels agree and the other servers are demoted, a locker that keeps trying
 //!   to connect uses their master after at most [`TIME_TO_CATCH_UP`] and [`ROUNDS_FOR_MAJORITY`]
 //!   further attempts.
-//! * **E12** An epoch check alone does not let a stale sentinel win. Our earlier epoch remains the
-//!   *confirmed* one until we switch, or accept the reply of any other round. E3 and E4 apply to a
-//!   reply that names another server in a lower epoch than that. There are two exceptions, in which
-//!   we trust any reply that E2 allows: our master is blocked, or the reply has a majority and the
-//!   address is not shared.
+//! * **E12** If an epoch check would lower our epoch while our master is usable, that epoch is only
+//!   *pending*, so that the check cannot let a stale sentinel win. It becomes our epoch when there is
+//!   evidence of a failover: our master is blocked, or a majority names another server and the
+//!   address is not shared. Accepting a reply discards it. E8 and the epoch checks of E10 already
+//!   treat it as our epoch.
 
 use std::mem;
 use std::sync::Arc;
@@ -186,8 +185,8 @@ struct Address {
 /// Our master, and what we have heard since we switched to it.
 struct Current {
     master: Master,
-    /// Our epoch if we leave out the epoch checks that named this master (E12).
-    confirmed_epoch: Epoch,
+    /// The lower epoch in which an epoch check has named our master (E12).
+    pending_epoch: Option<Epoch>,
     previous: Option<Previous>,
     /// The start of the last round whose reply we accepted (E1).
     accepted_round_began: Instant,
@@ -265,14 +264,9 @@ impl MasterChoice {
         current.map_or(Epoch::Unknown, |current| current.master.epoch)
     }
 
-    /// Returns the epoch that a round should wait for. If it ended sooner, its reply would confirm a
-    /// lower epoch, and a stale sentinel's late answer would then win (E12).
-    pub(super) fn expected_epoch(&self) -> Epoch {
-        let unblocked = self.current.iter().find(|current| !current.is_blocked());
-        let confirmed = unblocked.map(|current| current.confirmed_epoch);
-        confirmed
-            .filter(|confirmed| confirmed.is_higher_than(self.epoch()))
-            .unwrap_or(self.epoch())
+    #[cfg(test)]
+    pub(super) fn pending_epoch(&self) -> Option<Epoch> {
+        self.current.as_ref()?.pending_epoch
     }
 
     /// Returns whether `server` is our master, even if it is blocked.
@@ -319,8 +313,8 @@ impl MasterChoice {
 impl Current {
     fn new(master: Master, round_began: Instant, now: Instant) -> Self {
         Self {
-            confirmed_epoch: master.epoch,
             master,
+            pending_epoch: None,
             previous: None,
             accepted_round_began: round_began,
             updated_at: now,
@@ -363,9 +357,11 @@ impl Current {
         if address.is_shared && self.is_lagging(&reply.named, reply.round_began) {
             return Vec::new();
         }
-        let may_be_stale = self.may_be_stale(&reply, address);
+        if reply.has_majority && !address.is_shared && !self.is(&reply.named.server.name) {
+            self.adopt_pending_epoch();
+        }
         self.try_lift_block(&reply, address, now);
-        if may_be_stale || reply.named.epoch.is_lower_than(self.master.epoch) {
+        if reply.named.epoch.is_lower_than(self.master.epoch) {
             return self.on_lower_epoch(reply, address);
         }
         // E2: the reply is at least as recent as what we know.
@@ -376,18 +372,15 @@ impl Current {
         self.switch_to(reply.named, reply.round_began, now)
     }
 
-    /// E12: the epoch alone cannot tell a stale sentinel from a failover by recreated ones.
-    fn may_be_stale(&self, reply: &Reply, address: &Address) -> bool {
-        let is_corroborated = self.is_blocked() || (reply.has_majority && !address.is_shared);
-        !is_corroborated
-            && !self.is(&reply.named.server.name)
-            && reply.named.epoch.is_lower_than(self.confirmed_epoch)
-    }
-
     /// E3, E4: keeps our master, whichever server the reply names.
     fn on_lower_epoch(&mut self, reply: Reply, address: &Address) -> Vec<Action> {
         if self.is(&reply.named.server.name) {
-            if reply.has_majority {
+            if !reply.has_majority {
+                return Vec::new();
+            }
+            if reply.round_kind == RoundKind::EpochCheck && !self.is_blocked() {
+                self.pending_epoch = Some(reply.named.epoch);
+            } else {
                 self.accept_epoch(&reply);
             }
             return Vec::new();
@@ -446,11 +439,17 @@ impl Current {
 
     fn accept_epoch(&mut self, reply: &Reply) {
         self.master.epoch = reply.named.epoch;
-        if reply.round_kind == RoundKind::Ordinary {
-            self.confirmed_epoch = reply.named.epoch;
-        }
+        self.pending_epoch = None;
         self.accepted_round_began = reply.round_began;
         self.dissent = Dissent::default();
+    }
+
+    /// E12: the epoch alone cannot tell a stale sentinel from a failover by recreated ones, so this
+    /// needs other evidence of a failover.
+    fn adopt_pending_epoch(&mut self) {
+        if let Some(epoch) = self.pending_epoch.take() {
+            self.master.epoch = epoch;
+        }
     }
 
     /// Changes our master, and forgets what we have heard about the old one. Only E2 and E4 do this.
@@ -470,6 +469,7 @@ impl Current {
     fn on_promotion(&mut self, old: &str, now: Instant) -> Vec<Action> {
         let mut actions = vec![Action::StartRound];
         if self.is(old) {
+            self.adopt_pending_epoch();
             // Every sentinel announces it, and closing again would restart the connection attempts.
             if !self.is_blocked() {
                 actions.push(Action::CloseConnections);
@@ -511,7 +511,7 @@ impl Current {
     /// E8: only keeps the peer if a failover explains its answer, because either it or this locker has
     /// yet to catch up.
     fn on_peer_disagrees(&mut self, agreed: &str, named: &Master, now: Instant) -> Vec<Action> {
-        if self.is(agreed) && named.epoch.is_higher_than(self.master.epoch) {
+        if self.is(agreed) && named.epoch.is_higher_than(self.latest_epoch()) {
             self.failover.peer_report = Some(PeerReport {
                 epoch: named.epoch,
                 received_at: now,
@@ -536,7 +536,7 @@ impl Current {
 
     /// E10: we may have missed a failover, or the sentinels may have been recreated.
     fn on_sentinel_recovered(&self, named: &Master, address: &Address) -> Vec<Action> {
-        let (theirs, ours) = (named.epoch, self.master.epoch);
+        let (theirs, ours) = (named.epoch, self.latest_epoch());
         // While a peer is in our epoch, one new sentinel must not lower it and let a stale one win.
         if !theirs.is_known() || !ours.is_known() || address.peer_epochs.contains(&ours) {
             return Vec::new();
@@ -544,9 +544,14 @@ impl Current {
         if self.is(&named.server.name) {
             return Vec::from_iter((theirs != ours).then_some(Action::CheckEpoch));
         }
-        // A shared address may have led to a stale sentinel, and further rounds would end the
-        // protection of E12. Our subscriptions and the search normally notice a real failover.
-        start_round_if(theirs.is_higher_than(ours) && !address.is_shared)
+        // A shared address is also checked right after a round has lowered our epoch, and may then
+        // lead to a stale sentinel. Our subscriptions and the search normally notice a real failover.
+        start_round_if(theirs.is_higher_than(self.master.epoch) && !address.is_shared)
+    }
+
+    /// Returns the epoch in which the sentinels last named our master, even if it is only pending.
+    fn latest_epoch(&self) -> Epoch {
+        self.pending_epoch.unwrap_or(self.master.epoch)
     }
 
     fn is(&self, server: &str) -> bool {

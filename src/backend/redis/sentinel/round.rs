@@ -32,8 +32,8 @@ impl Sentinels {
     ) -> Result<FoundServer, Fault> {
         let began = Instant::now();
         let _ = self.first_round_started.set(());
-        let expected_epoch = self.choice.lock().expected_epoch();
-        let (reply, late) = self.run_round(expected_epoch, deadline).await?;
+        let known_epoch = self.choice.lock().epoch();
+        let (reply, late) = self.run_round(known_epoch, deadline).await?;
         self.handle(Event::Reply(self.to_reply(kind, began, &reply)));
         let server = self.choice.lock().master().cloned();
         let server = server.expect("there is a master after the first reply");
@@ -70,12 +70,12 @@ impl Sentinels {
     /// Queries all sentinels for the master. Returns the reply with the highest epoch, along with
     /// the requests that are still pending.
     ///
-    /// A reply with an epoch lower than `expected_epoch` may come from a sentinel that is partitioned
+    /// A reply with an epoch lower than `known_epoch` may come from a sentinel that is partitioned
     /// from the others. If those are the only replies so far, we wait for a better one until half
     /// of the time before `deadline` has passed.
     async fn run_round(
         self: &Arc<Self>,
-        expected_epoch: Epoch,
+        known_epoch: Epoch,
         deadline: Instant,
     ) -> Result<(ReportedMaster, OutstandingReplies), Fault> {
         let halfway = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
@@ -104,7 +104,7 @@ impl Sentinels {
             }
             match reply {
                 Ok(reply) => {
-                    may_all_be_stale &= reply.address.epoch.is_lower_than(expected_epoch);
+                    may_all_be_stale &= reply.address.epoch.is_lower_than(known_epoch);
                     let wait_until = if may_all_be_stale {
                         halfway + reply.dns_delay
                     } else {

@@ -20,6 +20,7 @@ pub(super) struct Record {
     pub(super) reply: Option<Round>,
     pub(super) is_shared: bool,
     pub(super) peers: Vec<Option<u64>>,
+    /// If the step should adopt a pending epoch, this already has it. E1 then checks that it did.
     pub(super) before: View,
     pub(super) after: View,
     pub(super) effects: Effects,
@@ -49,6 +50,19 @@ impl Record {
 
     pub(super) fn round_began(&self) -> Instant {
         self.at - self.reply.expect("the step should be a reply").took
+    }
+
+    /// Returns whether the step is the evidence that E12 waits for.
+    fn shows_failover_of(&self, ours: Named) -> bool {
+        match self.step {
+            Step::Promotion(old) => old == ours.port,
+            Step::PeerReport { agreed, named } => {
+                agreed == ours.port && named.port != ours.port && named.epoch > ours.epoch
+            }
+            _ => self.reply.is_some_and(|reply| {
+                reply.has_majority && !self.is_shared && reply.named.port != ours.port
+            }),
+        }
     }
 }
 
@@ -106,7 +120,7 @@ impl History {
         let accepted = self.records.iter().rfind(|record| record.accepts());
         let is_latest =
             |round: &Round| accepted.is_none_or(|it| it.round_began() <= at - round.took);
-        self.records.push(Record {
+        let mut record = Record {
             at,
             reply: reply.filter(is_latest),
             is_shared: matches!(step, Step::AddressIsShared) || last.is_some_and(|it| it.is_shared),
@@ -118,7 +132,13 @@ impl History {
             before,
             after,
             effects,
-        });
+        };
+        if let Some(pending) = before.pending
+            && record.shows_failover_of(pending)
+        {
+            (record.before.master, record.before.pending) = (pending, None);
+        }
+        self.records.push(record);
         effects
     }
 
@@ -144,10 +164,6 @@ impl Drop for History {
 pub(super) struct Past<'a>(&'a [Record]);
 
 impl<'a> Past<'a> {
-    pub(super) fn first(self) -> &'a Record {
-        &self.0[0]
-    }
-
     pub(super) fn last(self, matches: impl Fn(&Record) -> bool) -> Option<&'a Record> {
         self.0.iter().rfind(|record| matches(record))
     }

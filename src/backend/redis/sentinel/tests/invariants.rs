@@ -21,8 +21,8 @@ fn e1_only_the_latest_reply_names_a_master() {
 
 #[test]
 fn e2_a_reply_in_our_epoch_or_a_higher_one_is_accepted() {
-    for_each_step(|now, past| {
-        if now.reply.is_some() && !has_lower_epoch(now) && !may_be_stale(now, past) {
+    for_each_step(|now, _| {
+        if now.reply.is_some() && !has_lower_epoch(now) {
             assert!(now.accepts());
         }
     });
@@ -178,8 +178,9 @@ fn e10_a_round_is_only_started_for_a_reason() {
             Step::PeerReport { .. } => assert_eq!(starts_round, now.blocks()),
             Step::NoSentinelAgrees => assert_eq!(starts_round, ours.epoch.is_some()),
             Step::SentinelRecovered(named) => {
-                let are_known = named.epoch.is_some() && ours.epoch.is_some();
-                let is_news = are_known && named != ours && !now.peers.contains(&ours.epoch);
+                let latest = now.before.pending.unwrap_or(ours);
+                let are_known = named.epoch.is_some() && latest.epoch.is_some();
+                let is_news = are_known && named != latest && !now.peers.contains(&latest.epoch);
                 let is_failover = named.port != ours.port && named.epoch > ours.epoch;
                 assert_eq!(starts_round, is_news && is_failover && !now.is_shared);
                 assert_eq!(now.effects.checks_epoch, is_news && named.port == ours.port);
@@ -276,8 +277,18 @@ fn e11_sentinels_that_agree_are_followed_within_a_bounded_time() {
 }
 
 #[test]
-fn e12_an_epoch_check_does_not_let_a_stale_sentinel_win() {
-    for_each_step(|now, past| assert!(!(may_be_stale(now, past) && now.switches())));
+fn e12_an_epoch_check_only_leaves_a_lower_epoch_pending() {
+    for_each_step(|now, _| {
+        let check = now.reply.filter(|it| it.kind == RoundKind::EpochCheck);
+        if check.is_some() && has_lower_epoch(now) && !now.after.is_blocked {
+            assert_eq!(now.after.master, now.before.master);
+        }
+        if now.accepts() || now.switches() || now.after.is_blocked {
+            assert_eq!(now.after.pending, None);
+        } else if now.after.pending != now.before.pending {
+            assert!(check.is_some_and(|it| it.has_majority && Some(it.named) == now.after.pending));
+        }
+    });
 }
 
 #[test]
@@ -300,19 +311,6 @@ fn has_lower_epoch(record: &Record) -> bool {
     record
         .reply
         .is_some_and(|reply| reply.named.epoch < record.before.master.epoch)
-}
-
-/// Returns whether a minority names another server, unannounced, and in an epoch that we would
-/// consider lower if there had been no epoch checks.
-fn may_be_stale(record: &Record, past: Past<'_>) -> bool {
-    let is_ordinary = |it: &Record| it.reply.is_some_and(|it| it.kind == RoundKind::Ordinary);
-    let confirmation = past.last(|it| it.switches() || (it.accepts() && is_ordinary(it)));
-    let confirmed = confirmation.unwrap_or(past.first()).after.master;
-    record.reply.is_some_and(|reply| {
-        let is_minority = record.is_shared || !reply.has_majority;
-        let is_earlier = reply.named.port != confirmed.port && reply.named.epoch < confirmed.epoch;
-        is_minority && is_earlier && !record.before.is_blocked
-    })
 }
 
 /// Returns the last switch, if sentinels could still be lagging when the round of `reply` began.

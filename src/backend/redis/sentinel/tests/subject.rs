@@ -14,6 +14,8 @@ use crate::backend::redis::sentinel::epoch::Epoch;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct View {
     pub(super) master: Named,
+    /// Our master in the pending epoch.
+    pub(super) pending: Option<Named>,
     pub(super) is_blocked: bool,
     pub(super) reuses_round: bool,
     pub(super) held_back_for: Option<Duration>,
@@ -95,12 +97,13 @@ impl Subject {
         let (choice, now) = (&self.choice, self.now);
         let name = &choice.master()?.name;
         let port = name.parse().unwrap();
-        let epoch = match choice.epoch() {
-            Epoch::Unknown => None,
-            Epoch::Known(epoch) => Some(epoch),
-        };
+        let epoch = number(choice.epoch());
         Some(View {
             master: Named { port, epoch },
+            pending: choice
+                .pending_epoch()
+                .map(number)
+                .map(|epoch| Named { port, epoch }),
             is_blocked: !choice.is_usable(name),
             reuses_round: choice.recently_named(now).is_some(),
             held_back_for: choice.failover_ends_by(now).map(|end| end - now),
@@ -126,6 +129,13 @@ fn name(port: u16) -> &'static str {
 
 fn epoch(number: Option<u64>) -> Epoch {
     number.map_or(Epoch::Unknown, Epoch::Known)
+}
+
+fn number(epoch: Epoch) -> Option<u64> {
+    match epoch {
+        Epoch::Unknown => None,
+        Epoch::Known(number) => Some(number),
+    }
 }
 
 fn master(named: Named) -> Master {
