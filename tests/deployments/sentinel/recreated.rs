@@ -211,7 +211,7 @@ async fn p1_checking_new_listed_sentinels_does_not_let_one_that_was_cut_off_win(
     new.iter().for_each(|it| it.monitor(&master));
     until_checked(&links[0]).await;
 
-    // A round must not adopt the lower epoch and then accept the stale sentinel's late answer.
+    // If a round did not wait for this answer, it would adopt the lower epoch and then accept it.
     links[2].pass();
     links[2].set(Mode::Pass, Mode::Delay(SECOND / 10));
     until_listening(&sentinels[2], 1).await;

@@ -56,17 +56,16 @@
 //!   follows each new subscription to a listed address. We start further rounds for E6 to E8, and
 //!   when we may be out of date:
 //!   * We cannot find a peer with our master.
-//!   * No peer is in our epoch, and a recovered address names our master in another one. This round
-//!     is an *epoch check*.
-//!   * A recovered address that is not shared names another server in a higher epoch.
+//!   * No peer is in our epoch, and a recovered address names our master in another one or, unless it
+//!     is shared, another server in a higher one. This round is an *epoch check*.
 //! * **E11** Once all sentinels agree and the other servers are demoted, a locker that keeps trying
 //!   to connect uses their master after at most [`TIME_TO_CATCH_UP`] and [`ROUNDS_FOR_MAJORITY`]
 //!   further attempts.
 //! * **E12** If an epoch check would lower our epoch while our master is usable, that epoch is only
-//!   *pending*, so that the check cannot let a stale sentinel win. It becomes our epoch when there is
-//!   evidence of a failover: our master is blocked, or a majority names another server and the
-//!   address is not shared. Accepting a reply discards it. E8 and the epoch checks of E10 already
-//!   treat it as our epoch.
+//!   *pending*, because lowering ours could let a stale sentinel win. It becomes our epoch when there
+//!   is evidence of a failover: our master is blocked, or a majority names another server above that
+//!   epoch and the address is not shared. Accepting a reply discards it. E8 and E10 already treat it
+//!   as our epoch.
 
 use std::mem;
 use std::sync::Arc;
@@ -154,7 +153,7 @@ pub(super) struct Master {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RoundKind {
     Ordinary,
-    /// Finds out whether the sentinels have been recreated (E10, E12).
+    /// Finds out whether the sentinels have been recreated, or have failed over (E10, E12).
     EpochCheck,
 }
 
@@ -357,7 +356,9 @@ impl Current {
         if address.is_shared && self.is_lagging(&reply.named, reply.round_began) {
             return Vec::new();
         }
-        if reply.has_majority && !address.is_shared && !self.is(&reply.named.server.name) {
+        let names_successor = !self.is(&reply.named.server.name)
+            && reply.named.epoch.is_higher_than(self.latest_epoch());
+        if names_successor && reply.has_majority && !address.is_shared {
             self.adopt_pending_epoch();
         }
         self.try_lift_block(&reply, address, now);
@@ -541,12 +542,14 @@ impl Current {
         if !theirs.is_known() || !ours.is_known() || address.peer_epochs.contains(&ours) {
             return Vec::new();
         }
-        if self.is(&named.server.name) {
-            return Vec::from_iter((theirs != ours).then_some(Action::CheckEpoch));
-        }
-        // A shared address is also checked right after a round has lowered our epoch, and may then
-        // lead to a stale sentinel. Our subscriptions and the search normally notice a real failover.
-        start_round_if(theirs.is_higher_than(self.master.epoch) && !address.is_shared)
+        let is_news = if self.is(&named.server.name) {
+            theirs != ours
+        } else {
+            // A shared address may have led to a stale sentinel, just after a round has lowered our
+            // epoch. Our subscriptions and the search normally notice a real failover.
+            theirs.is_higher_than(ours) && !address.is_shared
+        };
+        Vec::from_iter(is_news.then_some(Action::CheckEpoch))
     }
 
     /// Returns the epoch in which the sentinels last named our master, even if it is only pending.

@@ -146,12 +146,10 @@ async fn check_while_suspect(sentinels: &Arc<Sentinels>, sentinel: &Sentinel) {
         let actions = sentinels.handle(Event::SentinelRecovered { named });
         if actions.contains(&Action::CheckEpoch) {
             start_round(sentinels, RoundKind::EpochCheck).await;
-        } else if !actions.contains(&Action::StartRound) {
-            continue;
+            // The round may fail, or come before most of the sentinels know the master.
+            sentinel.mark_suspect();
+            sleep(pauses.next()).await;
         }
-        // The round may fail, or come before most of the sentinels know the master.
-        sentinel.mark_suspect();
-        sleep(pauses.next()).await;
     }
 }
 

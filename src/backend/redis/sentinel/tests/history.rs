@@ -54,13 +54,12 @@ impl Record {
 
     /// Returns whether the step is the evidence that E12 waits for.
     fn shows_failover_of(&self, ours: Named) -> bool {
+        let is_successor = |named: Named| named.port != ours.port && named.epoch > ours.epoch;
         match self.step {
             Step::Promotion(old) => old == ours.port,
-            Step::PeerReport { agreed, named } => {
-                agreed == ours.port && named.port != ours.port && named.epoch > ours.epoch
-            }
+            Step::PeerReport { agreed, named } => agreed == ours.port && is_successor(named),
             _ => self.reply.is_some_and(|reply| {
-                reply.has_majority && !self.is_shared && reply.named.port != ours.port
+                reply.has_majority && !self.is_shared && is_successor(reply.named)
             }),
         }
     }

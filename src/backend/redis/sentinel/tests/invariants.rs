@@ -180,10 +180,14 @@ fn e10_a_round_is_only_started_for_a_reason() {
             Step::SentinelRecovered(named) => {
                 let latest = now.before.pending.unwrap_or(ours);
                 let are_known = named.epoch.is_some() && latest.epoch.is_some();
-                let is_news = are_known && named != latest && !now.peers.contains(&latest.epoch);
-                let is_failover = named.port != ours.port && named.epoch > ours.epoch;
-                assert_eq!(starts_round, is_news && is_failover && !now.is_shared);
-                assert_eq!(now.effects.checks_epoch, is_news && named.port == ours.port);
+                let is_news = (named.epoch > latest.epoch && !now.is_shared)
+                    || (named.port == latest.port && named != latest);
+                let is_confirmed = now.peers.contains(&latest.epoch);
+                assert_eq!(
+                    now.effects.checks_epoch,
+                    are_known && is_news && !is_confirmed
+                );
+                assert!(!starts_round);
             }
             Step::Reply(reply) if starts_round => {
                 assert!(now.is_shared && past.predecessor() == Some(reply.named.port));
