@@ -12,16 +12,29 @@ use crate::common::waiters::until_renewed;
 use crate::sentinel::manual_failover::until_listening;
 use crate::sentinel::shared_address::{
     announce, builder, connect, isolating_master, ports, until_connections, until_found,
-    until_quiet_for,
 };
 use crate::sentinel::stale::{locks_on, reconnect, sentinel_of};
 use crate::sentinel::uses_master;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Waits until the locker has stopped checking the sentinel, which it does every 2 s.
+/// Waits until the locker has stopped checking the sentinel. It does that every 2 s, and in some of
+/// these tests, a check can take another 2 s to time out.
 async fn until_checked(link: &Proxy) {
-    until_quiet_for(link, 4 * SECOND).await;
+    until_only_pings(link, 6).await;
+}
+
+/// Waits until the locker has sent `count` `PING`s since its last new connection. The task that checks
+/// the sentinel sends one a second after each reply, so a stall on either side does not count as time.
+async fn until_only_pings(link: &Proxy, count: usize) {
+    let (mut connections, mut pings) = (link.accepted(), link.pings());
+    eventually("the locker only sends PINGs", || {
+        if link.accepted() != connections {
+            (connections, pings) = (link.accepted(), link.pings());
+        }
+        link.pings() >= pings + count
+    })
+    .await;
 }
 
 fn link_to(sentinel: &Server) -> Proxy {
@@ -73,7 +86,7 @@ async fn p1_new_sentinels_are_followed_if_the_round_after_subscribing_hangs() {
     drop(old);
     until_listening(&new, 1).await;
     address.redirect_to(new.port);
-    until_quiet_for(&address, 6 * SECOND).await;
+    until_checked(&address).await;
     assert_first_failover_is_followed(&locker, &[new]).await;
 }
 
@@ -207,7 +220,7 @@ async fn p1_checking_new_listed_sentinels_does_not_let_one_that_was_cut_off_win(
     new.iter_mut().for_each(Server::recreate_sentinel);
     join_all(new.iter().map(|it| until_listening(it, 1))).await;
     // Let the rounds that follow the subscriptions fail.
-    until_quiet_for(&links[0], SECOND).await;
+    until_only_pings(&links[0], 1).await;
     new.iter().for_each(|it| it.monitor(&master));
     until_checked(&links[0]).await;
 
@@ -215,7 +228,7 @@ async fn p1_checking_new_listed_sentinels_does_not_let_one_that_was_cut_off_win(
     links[2].pass();
     links[2].set(Mode::Pass, Mode::Delay(SECOND / 10));
     until_listening(&sentinels[2], 1).await;
-    until_quiet_for(&links[2], SECOND).await;
+    until_only_pings(&links[2], 1).await;
     reconnect(&master).await;
     assert!(locks_on(&locker, &master).await);
 }
@@ -231,7 +244,7 @@ async fn a_sentinel_that_keeps_disagreeing_causes_fewer_and_fewer_rounds() {
     links[2].pass();
     until_listening(&sentinels[2], 1).await;
     until_connections(&links[0], 2).await;
-    until_checked(&links[0]).await;
+    until_only_pings(&links[0], 4).await;
 }
 
 #[tokio::test]

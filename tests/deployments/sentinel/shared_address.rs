@@ -56,16 +56,12 @@ pub(super) async fn connect(builder: Builder, sentinels: &[Server]) -> (Locker, 
 
 /// Waits until the address has had no new connection for longer than a quick search ever pauses.
 async fn until_quiet(address: &Proxy) {
-    until_quiet_for(address, 2 * SECOND).await;
-}
-
-pub(super) async fn until_quiet_for(address: &Proxy, time: Duration) {
     let mut last = (address.accepted(), Instant::now());
     eventually("the locker stops connecting", || {
         if address.accepted() != last.0 {
             last = (address.accepted(), Instant::now());
         }
-        last.1.elapsed() > time
+        last.1.elapsed() > 2 * SECOND
     })
     .await;
 }

@@ -105,6 +105,9 @@ impl Connection {
             if self.is_silent() {
                 continue;
             }
+            if request == b"*1\r\n$4\r\nPING\r\n" {
+                self.state.pings.fetch_add(1, Ordering::SeqCst);
+            }
             self.check_silence_trigger(&request);
             let request = self.replacement_for(&request).unwrap_or(request);
             match self.error_reply_for(&request) {

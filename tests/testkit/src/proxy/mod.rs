@@ -52,6 +52,8 @@ struct State {
     rules: watch::Sender<Rules>,
     /// The number of connections accepted so far.
     accepted: AtomicUsize,
+    /// The number of `PING`s received so far.
+    pings: AtomicUsize,
     /// The number of connections with a request that is waiting for [`Proxy::resume_connection`].
     waiting: AtomicUsize,
     /// The requests that the proxy itself answered with an error.
@@ -134,6 +136,7 @@ impl Proxy {
         let state = Arc::new(State {
             rules: watch::Sender::new(rules),
             accepted: AtomicUsize::new(0),
+            pings: AtomicUsize::new(0),
             waiting: AtomicUsize::new(0),
             refused: Mutex::default(),
         });
@@ -300,6 +303,11 @@ impl Proxy {
     /// Returns the number of connections accepted so far.
     pub fn accepted(&self) -> usize {
         self.state.accepted.load(Ordering::SeqCst)
+    }
+
+    /// Returns the number of `PING`s received so far.
+    pub fn pings(&self) -> usize {
+        self.state.pings.load(Ordering::SeqCst)
     }
 
     /// Returns the number of requests containing `words` that the proxy itself answered with an
