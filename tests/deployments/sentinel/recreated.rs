@@ -1,5 +1,6 @@
 //! Sentinels that are replaced by new ones, which count their epochs from zero again.
 
+use std::iter::repeat_n;
 use std::slice;
 use std::time::Duration;
 
@@ -19,9 +20,9 @@ use crate::sentinel::uses_master;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Waits until the locker has stopped checking the sentinel. It does that every 2 s, and in some of
-/// these tests, a check can take another 2 s to time out.
+/// these tests, a timeout and the backoff can add 5 s.
 async fn until_checked(link: &Proxy) {
-    until_only_pings(link, 6).await;
+    until_only_pings(link, 8).await;
 }
 
 /// Waits until the locker has sent `count` `PING`s since its last new connection. The task that checks
@@ -234,16 +235,73 @@ async fn p1_checking_new_listed_sentinels_does_not_let_one_that_was_cut_off_win(
 }
 
 #[tokio::test]
-async fn a_sentinel_that_keeps_disagreeing_causes_fewer_and_fewer_rounds() {
+async fn p1_a_failed_epoch_check_does_not_let_a_stale_sentinel_win() {
+    let (earlier, master) = (isolating_master(), isolating_master());
+    let [new, mut unconfigured] = [(); 2].map(|()| sentinel_of(&master, 0));
+    unconfigured.recreate_sentinel();
+    let stale = sentinel_of(&earlier, 1);
+    let (locker, _address) = after_checks(&new, &unconfigured, &stale).await;
+    assert!(uses_master(&locker, &master));
+}
+
+#[tokio::test]
+async fn p1_an_epoch_check_does_not_return_to_the_epoch_of_an_old_sentinel() {
+    let master = isolating_master();
+    let (old, new) = (sentinel_of(&master, 2), sentinel_of(&master, 0));
+    let (locker, address) = after_checks(&new, &old, &old).await;
+    address.redirect_to(new.port);
+    assert_first_failover_is_followed(&locker, &[new]).await;
+}
+
+/// Returns an idle locker that has had to subscribe to `new` again, and its address. The check that
+/// followed has reached `first`, and any further queries have reached `later`.
+async fn after_checks(new: &Server, first: &Server, later: &Server) -> (Locker, Proxy) {
+    let address = link_to(new);
+    // This turns off the search, so that the connections have a known order.
+    address.refuse_hello();
+    let locker = builder().sentinel([address.url()], MASTER).await.unwrap();
+    // This ends just after the timer of the checks has fired, so the next one is not due for 2 s.
+    until_only_pings(&address, 2).await;
+
+    // The subscription and its round come first.
+    let check = address.accepted() + 2;
+    let route = repeat_n(new.port, check).chain([first.port]);
+    address.balance(route.chain(repeat_n(later.port, 100)));
+    address.cut();
+    eventually("the locker checks", || address.accepted() > check).await;
+    until_checked(&address).await;
+    (locker, address)
+}
+
+#[tokio::test]
+async fn a_sentinel_that_keeps_disagreeing_causes_fewer_rounds_but_is_still_checked() {
     let master = isolating_master();
     let sentinels = [2, 2, 0].map(|epoch| sentinel_of(&master, epoch));
     let links = sentinels.each_ref().map(link_to);
     links[2].refuse();
     let _locker = connect_to_listed(&links).await;
     until_listening(&sentinels[0], 1).await;
+    let before = links[0].accepted();
     links[2].pass();
-    until_listening(&sentinels[2], 1).await;
-    until_connections(&links[0], 2).await;
+    // One round follows the subscription. After five more, the pause is at least 8 s.
+    for rounds in 1..=6 {
+        eventually("a round starts", || links[0].accepted() >= before + rounds).await;
+    }
+    until_only_pings(&links[0], 1).await;
+
+    let (connections, pings) = (links[2].accepted(), links[0].pings());
+    links[2].answer("SENTINEL", "ERR not now");
+    links[2].cut();
+    // The subscription and its round come first.
+    eventually("the locker checks", || {
+        links[2].accepted() > connections + 2
+    })
+    .await;
+    assert!(
+        links[0].pings() < pings + 6,
+        "the check must not wait for the pause"
+    );
+    links[2].unblock_command("SENTINEL");
     until_only_pings(&links[0], 4).await;
 }
 

@@ -21,8 +21,8 @@
 //! After the first reply, a locker changes its master in two cases only, E2 and E4.
 //!
 //! * **E1** Only a reply names a master. Announcements and peers never do. A reply is ignored if we
-//!   have already accepted one from a round that began later. While all sentinels are too slow for a
-//!   round, a single answer also counts as a reply, if it raises a known epoch.
+//!   have already accepted one from a round that began later, or if E10 says so. While all sentinels
+//!   are failing or too slow for a round, a single answer also counts as a reply, if it raises a known epoch.
 //! * **E2** A reply in our epoch or a higher one is accepted. If it names another server, **we switch
 //!   immediately**. Two unknown epochs are equal, so without epochs, any reply can make us switch.
 //! * **E3** A lower epoch never replaces a working master, because an old master may still grant
@@ -56,8 +56,9 @@
 //!   follows each new subscription to a listed address. We start further rounds for E6 to E8, and
 //!   when we may be out of date:
 //!   * We cannot find a peer with our master.
-//!   * No peer is in our epoch, and a recovered address names our master in another one or, unless it
-//!     is shared, another server in a higher one. This round is an *epoch check*.
+//!   * No peer is in our epoch, and a recovered address names our master in another one, or another
+//!     server in a higher one. This round is an *epoch check*. Behind a shared address, that answer and
+//!     the check's reply are ignored if they name another server or would raise our accepted epoch.
 //! * **E11** Once all sentinels agree and the other servers are demoted, a locker that keeps trying
 //!   to connect uses their master after at most [`TIME_TO_CATCH_UP`] and [`ROUNDS_FOR_MAJORITY`]
 //!   further attempts.
@@ -104,7 +105,7 @@ const MAX_ROUND_PAUSE: Duration = Duration::from_secs(1);
 pub(super) enum Event<'a> {
     /// A round has named a master.
     Reply(Reply),
-    /// One sentinel has named a master, while all of them are too slow for a round.
+    /// One sentinel has named a master, while all of them are failing or too slow for a round.
     PatientReply(Reply),
     /// The server is unreachable, or is not a master.
     ConnectionFailed { server: &'a str },
@@ -350,6 +351,9 @@ impl Current {
         if reply.round_began < self.accepted_round_began {
             return Vec::new();
         }
+        if reply.round_kind == RoundKind::EpochCheck && self.check_ignores(&reply.named, address) {
+            return Vec::new();
+        }
         self.updated_at = now;
         self.dissent.fallback = None;
         // E5: this sentinel has yet to hear of the failover that we have just followed.
@@ -542,14 +546,19 @@ impl Current {
         if !theirs.is_known() || !ours.is_known() || address.peer_epochs.contains(&ours) {
             return Vec::new();
         }
-        let is_news = if self.is(&named.server.name) {
-            theirs != ours
-        } else {
-            // A shared address may have led to a stale sentinel, just after a round has lowered our
-            // epoch. Our subscriptions and the search normally notice a real failover.
-            theirs.is_higher_than(ours) && !address.is_shared
-        };
+        if self.check_ignores(named, address) {
+            return Vec::new();
+        }
+        let is_news =
+            theirs.is_higher_than(ours) || (self.is(&named.server.name) && theirs != ours);
         Vec::from_iter(is_news.then_some(Action::CheckEpoch))
+    }
+
+    /// E10: a shared address may lead to an old sentinel, even after a round has lowered our epoch. Our
+    /// subscriptions and the search normally notice a real failover.
+    fn check_ignores(&self, named: &Master, address: &Address) -> bool {
+        address.is_shared
+            && (!self.is(&named.server.name) || named.epoch.is_higher_than(self.master.epoch))
     }
 
     /// Returns the epoch in which the sentinels last named our master, even if it is only pending.

@@ -52,8 +52,10 @@ pub(super) struct Sentinel {
     was_reached: AtomicBool,
     /// The outcomes of the queries for the master.
     pub(super) health: ServerHealth,
-    /// Whether the sentinel needs a check, because it may be down or may have been replaced.
-    is_suspect: AtomicBool,
+    /// Whether an attempt to subscribe has failed since the last recorded query.
+    has_failed_subscription: AtomicBool,
+    /// Whether the sentinel may have been replaced, even if it has answered a round since.
+    needs_epoch_check: AtomicBool,
     /// Set once a reply with an epoch suggests that this is not the master's only sentinel.
     pub(super) has_peers: SetOnce<()>,
 }
@@ -108,7 +110,8 @@ impl Sentinel {
             lookups: Lookups::new(&options.resolver),
             is_unresponsive: AtomicBool::new(false),
             was_reached: AtomicBool::new(false),
-            is_suspect: AtomicBool::new(false),
+            has_failed_subscription: AtomicBool::new(false),
+            needs_epoch_check: AtomicBool::new(false),
             has_peers: SetOnce::new(),
         }
     }
@@ -125,21 +128,32 @@ impl Sentinel {
         self.is_unresponsive.store(false, Ordering::Relaxed);
     }
 
-    pub(super) fn mark_suspect(&self) {
-        self.is_suspect.store(true, Ordering::Relaxed);
+    pub(super) fn on_failed_subscription(&self) {
+        self.has_failed_subscription.store(true, Ordering::Relaxed);
+        self.request_epoch_check();
     }
 
-    /// Returns whether the sentinel has been marked as suspect since the last call.
-    pub(super) fn take_suspicion(&self) -> bool {
-        self.is_suspect.swap(false, Ordering::Relaxed)
+    /// Returns whether the last recorded query has failed, or any attempt to subscribe since then.
+    pub(super) fn is_suspect(&self) -> bool {
+        self.has_failed_subscription.load(Ordering::Relaxed) || self.health.has_just_failed()
+    }
+
+    pub(super) fn request_epoch_check(&self) {
+        self.needs_epoch_check.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether an epoch check has been requested since the last call.
+    pub(super) fn take_epoch_check(&self) -> bool {
+        self.needs_epoch_check.swap(false, Ordering::Relaxed)
     }
 
     /// Records the outcome of a query in the sentinel's health.
     pub(super) fn record(&self, outcome: Result<(), &QueryError>) {
+        self.has_failed_subscription.store(false, Ordering::Relaxed);
         let report = match outcome {
             Ok(()) => self.health.on_success(Access::Read),
             Err(error) => {
-                self.mark_suspect();
+                self.request_epoch_check();
                 self.health.on_failure(Access::Read, &error.to_fault(self))
             }
         };

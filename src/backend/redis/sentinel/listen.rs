@@ -26,8 +26,8 @@ const FIRST_LISTEN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_LISTEN_PAUSE: Duration = Duration::from_secs(1);
 /// How often to query a sentinel that seems to have failed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The backoff that is added to this interval while the sentinel replies in another epoch.
-const FIRST_DISAGREEMENT_PAUSE: Duration = Duration::from_millis(500);
+/// The backoff between epoch checks while the sentinel replies in another epoch.
+const FIRST_DISAGREEMENT_PAUSE: Duration = Duration::from_secs(1);
 const MAX_DISAGREEMENT_PAUSE: Duration = Duration::from_secs(30);
 /// How long to wait for a sentinel that may be slow. A query needs a new connection, so it takes
 /// several round trips.
@@ -110,7 +110,6 @@ async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
         subscription
             .read(sentinels, ping_timeout, on_prompt_reply)
             .await;
-        sentinel.mark_suspect();
         let replacement = async {
             sleep(pauses.next()).await;
             subscribe(sentinels, sentinel, &mut pauses).await
@@ -120,35 +119,50 @@ async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
             never = subscription.read_patiently(sentinels) => match never {},
             replacement = replacement => replacement,
         };
+        sentinel.request_epoch_check();
     }
 }
 
-/// Keeps querying a sentinel after a subscription, a query or a peer has failed. This keeps its health
-/// up to date, and shows whether it has come back in another epoch. Never returns.
+/// Keeps querying a suspect sentinel, so that its health stays up to date. Also checks the epoch of one
+/// that may have been replaced. Never returns.
 ///
 /// Rounds are too rare for that. The subscription cannot stand in for them, because it needs
 /// optional permissions, and works even on a sentinel that does not know the master.
 async fn check_while_suspect(sentinels: &Arc<Sentinels>, sentinel: &Sentinel) {
     let mut pauses = Backoff::new(FIRST_DISAGREEMENT_PAUSE, MAX_DISAGREEMENT_PAUSE);
+    // Sleeping until this time would also delay the health checks, and with them patient queries.
+    let mut next_epoch_check = Instant::now();
     loop {
         sleep(CHECK_INTERVAL).await;
-        if !sentinel.take_suspicion() {
+        let is_due = Instant::now() >= next_epoch_check;
+        let checks_epoch = is_due && sentinel.take_epoch_check();
+        if is_due && !checks_epoch {
             pauses.reset();
+        }
+        let checks_health = sentinel.is_suspect();
+        if !checks_epoch && !checks_health {
             continue;
         }
         let deadline = Instant::now() + sentinels.command_timeout.max(CHECK_INTERVAL);
         let reply = sentinels.query(sentinel, deadline).await;
-        sentinel.record(reply.as_ref().map(drop));
-        let Ok(reply) = reply else {
-            continue;
-        };
-        let named = sentinels.master_at(&reply.address);
-        let actions = sentinels.handle(Event::SentinelRecovered { named });
-        if actions.contains(&Action::CheckEpoch) {
-            start_round(sentinels, RoundKind::EpochCheck).await;
-            // The round may fail, or come before most of the sentinels know the master.
-            sentinel.mark_suspect();
-            sleep(pauses.next()).await;
+        // A query that is only for the epoch must not start patient queries by failing. They could
+        // reach a stale sentinel just after a round has lowered our epoch (E3).
+        if checks_health || sentinel.is_suspect() {
+            sentinel.record(reply.as_ref().map(drop));
+        }
+        match reply {
+            Ok(reply) if checks_epoch => {
+                let named = sentinels.master_at(&reply.address);
+                let actions = sentinels.handle(Event::SentinelRecovered { named });
+                if actions.contains(&Action::CheckEpoch) {
+                    start_round(sentinels, RoundKind::EpochCheck).await;
+                    // The round may fail, or come before most of the sentinels know the master.
+                    sentinel.request_epoch_check();
+                    next_epoch_check = Instant::now() + pauses.next();
+                }
+            }
+            Ok(_) => {}
+            Err(_) => sentinel.request_epoch_check(),
         }
     }
 }
@@ -184,7 +198,7 @@ async fn subscribe(
             // The user is not allowed to subscribe. Fall back to polling by running a round after
             // each attempt.
             Err(QueryError::Redis(error)) if is_refusal(&error) => sentinels.hint.notify_one(),
-            Err(_) => sentinel.mark_suspect(),
+            Err(_) => sentinel.on_failed_subscription(),
         }
         sleep(pauses.next()).await;
     }

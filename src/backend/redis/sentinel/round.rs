@@ -33,7 +33,7 @@ impl Sentinels {
         let began = Instant::now();
         let _ = self.first_round_started.set(());
         let known_epoch = self.choice.lock().epoch();
-        let (reply, late) = self.run_round(known_epoch, deadline).await?;
+        let (reply, late) = self.run_round(kind, known_epoch, deadline).await?;
         self.handle(Event::Reply(self.to_reply(kind, began, &reply)));
         let server = self.choice.lock().master().cloned();
         let server = server.expect("there is a master after the first reply");
@@ -75,6 +75,7 @@ impl Sentinels {
     /// of the time before `deadline` has passed.
     async fn run_round(
         self: &Arc<Self>,
+        kind: RoundKind,
         known_epoch: Epoch,
         deadline: Instant,
     ) -> Result<(ReportedMaster, OutstandingReplies), Fault> {
@@ -86,7 +87,8 @@ impl Sentinels {
             fan_out.push(number, async move {
                 let reply = this.query(&sentinel, deadline).await;
                 // A round may have had little time, so only `check_while_suspect` records timeouts.
-                if !matches!(reply, Err(QueryError::TimedOut)) {
+                // An epoch check records nothing, for the reason given there.
+                if kind == RoundKind::Ordinary && !matches!(reply, Err(QueryError::TimedOut)) {
                     sentinel.record(reply.as_ref().map(drop));
                 }
                 reply

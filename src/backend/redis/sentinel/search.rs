@@ -53,7 +53,7 @@ pub(super) async fn run(sentinels: &Arc<Sentinels>) {
         sentinels.handle(Event::PeersChanged { epochs });
         // Counting the peers would not show a loss if another one was added at the same time.
         if !heard_before.is_subset(&heard) {
-            address.mark_suspect();
+            address.request_epoch_check();
             pace.restart();
         }
         heard_before = heard;

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::steps::{Generator, Named, Round, Step};
 use super::subject::{Effects, Subject, View};
+use crate::backend::redis::sentinel::choice::RoundKind;
 
 const HISTORIES: u64 = 2000;
 const STEPS: usize = 80;
@@ -119,10 +120,16 @@ impl History {
         let accepted = self.records.iter().rfind(|record| record.accepts());
         let is_latest =
             |round: &Round| accepted.is_none_or(|it| it.round_began() <= at - round.took);
+        let is_shared =
+            matches!(step, Step::AddressIsShared) || last.is_some_and(|it| it.is_shared);
+        let is_ignored_check = |round: &Round| {
+            let may_be_old = round.named.port != before.master.port || round.named.epoch > ours;
+            is_shared && round.kind == RoundKind::EpochCheck && may_be_old
+        };
         let mut record = Record {
             at,
-            reply: reply.filter(is_latest),
-            is_shared: matches!(step, Step::AddressIsShared) || last.is_some_and(|it| it.is_shared),
+            reply: reply.filter(|round| is_latest(round) && !is_ignored_check(round)),
+            is_shared,
             peers: match &step {
                 Step::PeersChanged(epochs) => epochs.clone(),
                 _ => last.map(|last| last.peers.clone()).unwrap_or_default(),

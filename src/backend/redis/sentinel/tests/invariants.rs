@@ -181,7 +181,7 @@ fn e10_a_round_is_only_started_for_a_reason() {
                 let latest = now.before.pending.unwrap_or(ours);
                 let are_known = named.epoch.is_some() && latest.epoch.is_some();
                 let is_news = (named.epoch > latest.epoch && !now.is_shared)
-                    || (named.port == latest.port && named != latest);
+                    || (named.port == latest.port && named != latest && named.epoch <= ours.epoch);
                 let is_confirmed = now.peers.contains(&latest.epoch);
                 assert_eq!(
                     now.effects.checks_epoch,
