@@ -21,8 +21,9 @@
 //! After the first reply, a locker changes its master in two cases only, E2 and E4.
 //!
 //! * **E1** Only a reply names a master. Announcements and peers never do. A reply is ignored if we
-//!   have already accepted one from a round that began later, or if E10 says so. While all sentinels
-//!   are failing or too slow for a round, a single answer also counts as a reply, if it raises a known epoch.
+//!   have already accepted one from a round that began later, or if E10 says so. An epoch check
+//!   that only confirms our master and epoch overtakes no other round. While all sentinels are failing
+//!   or too slow for a round, a single answer also counts as a reply, if it raises a known epoch.
 //! * **E2** A reply in our epoch or a higher one is accepted. If it names another server, **we switch
 //!   immediately**. Two unknown epochs are equal, so without epochs, any reply can make us switch.
 //! * **E3** A lower epoch never replaces a working master, because an old master may still grant
@@ -188,7 +189,7 @@ struct Current {
     /// The lower epoch in which an epoch check has named our master (E12).
     pending_epoch: Option<Epoch>,
     previous: Option<Previous>,
-    /// The start of the last round whose reply we accepted (E1).
+    /// Replies of rounds that began before this have been overtaken (E1).
     accepted_round_began: Instant,
     /// When we last handled a reply or switched.
     updated_at: Instant,
@@ -443,9 +444,12 @@ impl Current {
     }
 
     fn accept_epoch(&mut self, reply: &Reply) {
+        // E1: a check may reach an old sentinel while a slower round is reaching a new one.
+        if reply.round_kind == RoundKind::Ordinary || reply.named.epoch != self.master.epoch {
+            self.accepted_round_began = reply.round_began;
+        }
         self.master.epoch = reply.named.epoch;
         self.pending_epoch = None;
-        self.accepted_round_began = reply.round_began;
         self.dissent = Dissent::default();
     }
 

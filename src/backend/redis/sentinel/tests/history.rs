@@ -53,6 +53,12 @@ impl Record {
         self.at - self.reply.expect("the step should be a reply").took
     }
 
+    /// Returns whether the step is an epoch check that found nothing new (E1).
+    fn only_confirms(&self) -> bool {
+        let is_check = |reply: Round| reply.kind == RoundKind::EpochCheck;
+        self.reply.is_some_and(is_check) && self.before.master == self.after.master
+    }
+
     /// Returns whether the step is the evidence that E12 waits for.
     fn shows_failover_of(&self, ours: Named) -> bool {
         let is_successor = |named: Named| named.port != ours.port && named.epoch > ours.epoch;
@@ -117,7 +123,12 @@ impl History {
             Step::PatientReply(round) if ours.is_some() && round.named.epoch > ours => Some(round),
             _ => None,
         };
-        let accepted = self.records.iter().rfind(|record| record.accepts());
+        let overtakes = |record: &&Record| record.accepts() && !record.only_confirms();
+        let accepted = self
+            .records
+            .iter()
+            .rfind(overtakes)
+            .or(self.records.first());
         let is_latest =
             |round: &Round| accepted.is_none_or(|it| it.round_began() <= at - round.took);
         let is_shared =
