@@ -8,10 +8,12 @@
 //!    makes one final attempt.
 //!
 //! If a call fails or is cancelled, its turn passes to the next task, and any request whose outcome
-//! is unknown is undone in the background (P10).
+//! is unknown is undone in the background (P10). On a quorum, the next task may finish a vote that is
+//! under way instead (`inherited_vote.rs`).
 
 mod admission;
 pub(crate) mod adopt;
+mod inherited_vote;
 mod multi_key;
 mod unconfirmed;
 pub(crate) mod wait;
@@ -157,10 +159,12 @@ fn with_polls_recorded<T>(
 }
 
 /// A task that is asking Redis for a lock. If it is dropped before it gets the lock, its requests
-/// are undone (P10).
+/// are undone (P10) or inherited.
 struct Contender<'a> {
     core: &'a Arc<LockerCore>,
     claim: Arc<Claim>,
+    /// Cleared when a cancelled call offers its claim to the next one, and so must not undo it.
+    owns_claim: bool,
     /// Whether the claim is, or may be, in the queue in Redis.
     is_queued: bool,
     /// Whether the claim may have set the key, even though the last reply did not say so.
@@ -192,6 +196,7 @@ impl<'a> Contender<'a> {
         Self {
             core,
             claim,
+            owns_claim: true,
             is_queued: false,
             may_have_key: false,
             had_earlier_split_vote: false,
@@ -206,7 +211,8 @@ impl<'a> Contender<'a> {
     /// Tries to acquire the lock, retrying until the server replies. If the lock is taken, waits in
     /// the queue in Redis.
     async fn contend(&mut self) -> Result<Option<SingleKeyLock>, Error> {
-        if !self.goes_straight_to_queue() {
+        let inherited = self.inherit_vote();
+        if inherited.is_none() && !self.goes_straight_to_queue() {
             if let Some(lock) = self.attempt_with_retries().await? {
                 return Ok(Some(lock));
             }
@@ -215,7 +221,7 @@ impl<'a> Contender<'a> {
             }
         }
         // Boxed to keep the future small, since most acquires never get here.
-        match Box::pin(self.wait_in_queue()).await? {
+        match Box::pin(self.wait_in_queue(inherited)).await? {
             Some(lock) => Ok(Some(lock)),
             None => self.give_up().await,
         }
@@ -489,7 +495,9 @@ impl Drop for Contender<'_> {
         // Clean up even if the last attempt was refused, because an earlier request may still run
         // on another connection. The backend keeps track of such requests.
         if !self.local.has_lock {
-            self.undo_requests();
+            if self.owns_claim {
+                self.undo_requests();
+            }
             // A call that is cancelled before its `outage_limit` has no error that could be
             // counted.
             let command_timeout = self.core.settings.command_timeout;

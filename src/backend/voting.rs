@@ -45,6 +45,9 @@ pub(crate) trait Voting: Sync {
     /// without finding a holder.
     fn had_split_vote(&self, claim: &Claim) -> bool;
 
+    /// Returns whether a queued claim's turn has come, so that it only has to collect its votes.
+    fn is_nominated(&self, claim: &Claim) -> bool;
+
     /// Returns a future that waits for the servers that have not yet replied to a release after a
     /// majority has, or `None` if there are no such servers. The requests are cancelled if the
     /// runtime that sent them shuts down.

@@ -129,7 +129,7 @@ impl Lock {
     ///
     /// Cancelling this call makes you lose your place in the queue, although the next waiter in this
     /// process can [inherit it](crate::guide::primitives#busy-locks). It does not leave a key behind,
-    /// because any request that was already sent is undone in the background.
+    /// because any request that was already sent is undone in the background, or finished by that waiter.
     ///
     /// If you stop polling the future without dropping it, other waiters are only delayed for a
     /// limited time. The delay is one TTL if Redis had already granted the lock to this call.

@@ -301,6 +301,11 @@ impl KeyRecord {
         in_queue.insert(Arc::clone(&claim.value), Arc::clone(waiter));
     }
 
+    /// Records that no contender is waiting in Redis with `claim` any more.
+    pub(super) fn clear_queued(&mut self, claim: &Claim, clock: &Clock) {
+        self.remember(clock).in_queue.remove(&claim.value);
+    }
+
     /// Returns the contender that is waiting in Redis with this value.
     pub(super) fn queued_with(&self, value: &str) -> Option<&Arc<LocalUser>> {
         self.remembered.as_ref()?.in_queue.get(value)

@@ -261,6 +261,12 @@ impl LocalUser {
         Some(Arc::clone(&queued.claim))
     }
 
+    /// Like [`queued`](Self::queued), but also forgets the claim.
+    pub(super) fn take_queued(&self) -> Option<Arc<Claim>> {
+        let queued = self.state.lock().queued.take();
+        queued.map(|queued| queued.claim)
+    }
+
     /// Stores a grant if the waiter is queued in Redis. Returns the task to wake.
     pub(super) fn grant(&self, grant: Grant) -> Option<Waker> {
         let mut state = self.state.lock();

@@ -178,6 +178,11 @@ impl CheckedOptions {
     /// Returns `true` if a lease with these options can be handed over, unchanged, to a holder that
     /// uses `other`.
     pub(crate) fn shares_lease_with(&self, other: &Self) -> bool {
+        self.wants_same_lease_as(other) && self.hands_over() && other.hands_over()
+    }
+
+    /// Returns `true` if both options ask the store for the same lease, and renew it in the same way.
+    pub(crate) fn wants_same_lease_as(&self, other: &Self) -> bool {
         // Every field is listed, so that a new option does not compile until it is considered here.
         let Self {
             kind,
@@ -185,7 +190,7 @@ impl CheckedOptions {
             renew_every,
             // Compared by `label`.
             owner: _,
-            // Checked by `hands_over`.
+            // These only matter after the grant. See `hands_over`.
             handover_for: _,
             hold_at_least: _,
             // These belong to a holder or to its call, so the next holder brings its own.
@@ -198,8 +203,6 @@ impl CheckedOptions {
             && *renew_every == other.renew_every
             // The label is part of the value in Redis, and a handover does not change the value.
             && self.label() == other.label()
-            && self.hands_over()
-            && other.hands_over()
     }
 
     fn label(&self) -> Option<&Arc<str>> {

@@ -30,6 +30,7 @@ impl LockerCore {
         for claim in queued {
             self.queue_leave(claim);
         }
+        self.withdraw_offered_votes();
         for held in &held {
             self.queue_release(Arc::clone(&held.claim));
         }

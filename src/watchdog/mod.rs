@@ -72,6 +72,7 @@ use crate::util::fork::Process;
 use crate::util::wait_group::WaitGroup;
 use crate::watchdog::in_flight::InFlight;
 use crate::watchdog::release::exit_wait::ExitWaitSet;
+use crate::watchdog::release::offered_votes::OfferedVotes;
 use crate::watchdog::release::outage_losses::OutageLosses;
 use crate::watchdog::release::queue::ReleaseQueue;
 use crate::watchdog::release::unfinished::UnfinishedReleases;
@@ -81,6 +82,7 @@ pub(crate) use crate::watchdog::owned_lock::multi_key::MultiKeyLock;
 pub(crate) use crate::watchdog::owned_lock::single_key::SingleKeyLock;
 pub(crate) use crate::watchdog::release::exit::{CoreHandle, is_exiting};
 pub(crate) use crate::watchdog::release::exit_wait::ExitWaitGuard;
+pub(crate) use crate::watchdog::release::offered_votes::{OfferedVote, QuorumHeartbeat};
 pub(crate) use crate::watchdog::release::pipelined::PipelinedRelease;
 pub(crate) use crate::watchdog::reports::{GuardLifetime, report_handed_over, report_outage};
 pub(crate) use crate::watchdog::settings::Settings;
@@ -113,6 +115,7 @@ pub(crate) struct LockerCore {
     /// be queued at all times, and a release must not wait behind them (P9).
     paced: InFlight,
     unfinished: UnfinishedReleases,
+    offered_votes: OfferedVotes,
     runtime: Handle,
     /// The thread of the user's runtime, if the watchdog runs there. See [`Self::start_on`].
     shared_thread: OnceLock<ThreadId>,
@@ -149,6 +152,7 @@ impl LockerCore {
             release_queue: ReleaseQueue::new(),
             paced: InFlight::new(MAX_PACED_IN_FLIGHT),
             unfinished: UnfinishedReleases::default(),
+            offered_votes: OfferedVotes::default(),
             runtime,
             shared_thread: OnceLock::new(),
             is_connected: AtomicBool::new(false),

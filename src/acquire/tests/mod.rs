@@ -1,5 +1,6 @@
 mod closing;
 mod in_doubt;
+mod inherited_vote;
 mod outage;
 mod quorum_loss;
 mod quorum_outage;

@@ -10,14 +10,14 @@ const HOLD: Duration = Duration::from_millis(50);
 const LINK: InjectedFault = InjectedFault::RoundTrip(Duration::from_millis(25));
 
 /// A locker that gets pushes, and prefers the queues in the order of its servers.
-struct Process {
-    core: CoreHandle,
+pub(super) struct Process {
+    pub(super) core: CoreHandle,
     /// The stores only keep a weak reference.
     _listener: Arc<QuorumPushListener>,
 }
 
 impl Process {
-    async fn new(servers: &[Arc<Faulty>]) -> Self {
+    pub(super) async fn new(servers: &[Arc<Faulty>]) -> Self {
         let (core, listener) = quorum_process_and_listener(servers).await;
         for server in servers {
             server.memory.add_locker(Arc::downgrade(&listener) as _);
@@ -38,7 +38,7 @@ impl Process {
         acquire(&self.core, &key, &options, wait).await
     }
 
-    async fn lock(&self) -> SingleKeyLock {
+    pub(super) async fn lock(&self) -> SingleKeyLock {
         self.acquire(Wait::Unbounded).await.unwrap().unwrap()
     }
 
@@ -53,7 +53,7 @@ impl Process {
     }
 }
 
-fn inject(servers: &[Arc<Faulty>], fault: InjectedFault) {
+pub(super) fn inject(servers: &[Arc<Faulty>], fault: InjectedFault) {
     servers.iter().for_each(|server| server.always(Some(fault)));
 }
 

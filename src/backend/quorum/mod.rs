@@ -83,7 +83,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::server::QuorumServer;
-use crate::backend::quorum::waiters::Waiters;
+use crate::backend::quorum::waiters::{WaiterEntry, Waiters};
 use crate::backend::reply::WatchReply;
 use crate::backend::server_health::{Access, Report, ServerHealth};
 use crate::backend::{
@@ -428,6 +428,10 @@ impl Voting for Quorum {
 
     fn had_split_vote(&self, claim: &Claim) -> bool {
         state_of(claim).had_split_vote()
+    }
+
+    fn is_nominated(&self, claim: &Claim) -> bool {
+        state_of(claim).with_entry(WaiterEntry::is_notified) == Some(true)
     }
 
     /// Waits for an unresponsive server until its request times out or, if that server had

@@ -53,8 +53,10 @@ impl LockerCore {
         }
     }
 
-    /// Resends the releases that depend on a caller's runtime, so that they count as pending.
+    /// Resends the releases that depend on a caller's runtime, so that they count as pending, and
+    /// undoes the votes that are waiting for a caller.
     pub(super) fn take_over_unfinished(self: &Arc<Self>) {
+        self.withdraw_offered_votes();
         for claim in self.unfinished.claims() {
             self.handle_cleanup_event(&claim, Event::CallerShuttingDown);
         }
