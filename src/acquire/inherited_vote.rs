@@ -6,8 +6,8 @@
 //!
 //! The cancelled call offers its claim together with the heartbeat that is collecting the votes
 //! (`watchdog/release/offered_votes.rs`). The next contender continues to poll that heartbeat, so the
-//! quorum sees one call that was never cancelled. It only does so if it could have sent the same
-//! requests itself, and otherwise undoes the claim (P10).
+//! quorum sees one call that was never cancelled. It only does so if it wants the same lease and can
+//! wait for the replies, and otherwise undoes the claim (P10).
 
 use std::sync::Arc;
 use std::thread;

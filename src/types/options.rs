@@ -190,7 +190,7 @@ impl CheckedOptions {
             renew_every,
             // Compared by `label`.
             owner: _,
-            // These only matter after the grant. See `hands_over`.
+            // Before the grant, these only affect how many tokens are reserved. See `hands_over`.
             handover_for: _,
             hold_at_least: _,
             // These belong to a holder or to its call, so the next holder brings its own.

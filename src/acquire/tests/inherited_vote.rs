@@ -98,7 +98,11 @@ async fn p11_the_next_call_finishes_the_vote_even_without_local_handovers() {
         handover_for: Duration::ZERO,
         ..options()
     };
-    for options in [options(), no_handover] {
+    let fixed_ttl = Options {
+        auto_renew: false,
+        ..options()
+    };
+    for options in [options(), no_handover, fixed_ttl] {
         let scene = Scene::new().await;
         let [first, mut next] = [(); 2].map(|()| scene.call(&options, Wait::Unbounded));
         let value = scene.cancel_during_vote(first, &mut [&mut next]).await;
@@ -107,6 +111,22 @@ async fn p11_the_next_call_finishes_the_vote_even_without_local_handovers() {
         drop(lock);
         scene.assert_is_undone().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_call_does_not_inherit_a_minimum_hold() {
+    let scene = Scene::new().await;
+    let min_hold = Options {
+        hold_at_least: Some(DAY / 2),
+        ..options()
+    };
+    let (first, mut next) = (
+        scene.call(&min_hold, Wait::Unbounded),
+        scene.ordinary_call(),
+    );
+    let value = scene.cancel_during_vote(first, &mut [&mut next]).await;
+    assert_eq!(scene.assert_gets_lock(next).await.1, value);
+    scene.assert_is_undone().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -188,6 +208,10 @@ async fn p10_a_vote_is_undone_if_the_next_call_is_not_polled() {
     let scene = Scene::new().await;
     let [first, mut next] = [(); 2].map(|()| scene.ordinary_call());
     scene.cancel_during_vote(first, &mut [&mut next]).await;
+    assert!(
+        !scene.service.core.releases.is_empty(),
+        "an offer should count as a pending release"
+    );
     scene.assert_is_undone().await;
     scene.assert_gets_lock(next).await;
 }
