@@ -50,9 +50,11 @@ impl Scene {
 
     /// Returns the value on the last server, which does not keep the queue.
     async fn voted_for(&self) -> Option<String> {
-        let holders = self.servers[2]
-            .memory
-            .holders(&self.key, Kind::Mutex, 1, TIMEOUT);
+        self.value_on(&self.servers[2]).await
+    }
+
+    async fn value_on(&self, server: &Faulty) -> Option<String> {
+        let holders = server.memory.holders(&self.key, Kind::Mutex, 1, TIMEOUT);
         let holder = holders.await.unwrap().holders.pop()?;
         Some(String::from_utf8(holder.value).unwrap())
     }
@@ -88,7 +90,13 @@ impl Scene {
 
     async fn assert_is_undone(&self) {
         sleep(3 * ONE_WAY).await;
-        assert_eq!(self.voted_for().await, None, "P10: no key may be left");
+        self.assert_no_key_is_left().await;
+    }
+
+    async fn assert_no_key_is_left(&self) {
+        for server in &self.servers {
+            assert_eq!(self.value_on(server).await, None, "P10: no key may be left");
+        }
     }
 }
 
@@ -238,7 +246,7 @@ async fn p10_closing_waits_until_an_offered_or_inherited_vote_is_undone() {
         core.close();
         assert!(matches!(next.await, Err(Error::Closed { .. })));
         core.wait_until_released(ONE_WAY * 5 / 2).await.unwrap();
-        assert_eq!(scene.voted_for().await, None, "P10: no key may be left");
+        scene.assert_no_key_is_left().await;
     }
 }
 

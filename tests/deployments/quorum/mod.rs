@@ -4,6 +4,7 @@ mod backlog;
 mod contention;
 mod faults;
 mod fence;
+mod inherited_vote;
 mod members;
 mod outages;
 mod queue;
