@@ -139,12 +139,10 @@ impl<'a> Checker<'a> {
     /// a waiter keeps the queue server's vote while it asks the other servers.
     fn renewed_by_waiter(&self, key: usize, value: &str, run: &ValueRun) -> u64 {
         let lane = lane_of(value);
-        let longest_ttl = (TTLS[key] * MS).max(WAITER_TTL);
-        let end_of_nomination = run.first.1 + MAX_NOMINATION + longest_ttl / 3;
-        let renewed = run
-            .expires
-            .saturating_sub(longest_ttl)
-            .min(end_of_nomination);
+        let ttl = TTLS[key] * MS;
+        let end_of_nomination = run.first.1 + MAX_NOMINATION + ttl.max(WAITER_TTL) / 3;
+        // A vote lasts for the lock's TTL, even if the waiter's TTL is longer.
+        let renewed = run.expires.saturating_sub(ttl).min(end_of_nomination);
         let waits = self.record.claims.iter().filter(|claim| claim.key == key);
         let waits = waits.filter(|claim| Some(claim.lane) == lane && claim.called <= run.first.1);
         let ends = waits.map(|claim| {
@@ -651,11 +649,13 @@ mod tests {
             let scenario = Scenario::new().claim(hold(0, 2, (got, got + 50)).called(90));
             scenario.sees_until(Some(value(0, 1)), (100, until), expires)
         };
-        // The last renewal was at 400 or later.
-        stays(2000, 800, 900).assert_no_violation();
-        stays(2000, 801, 900).assert_violation("P9, P10");
+        // The last renewal was at 400, one TTL before the expiry.
+        stays(2000, 699, 700).assert_no_violation();
+        // This key's TTL is shorter than the slack, so it has to outlive its expiry to reach the limit.
+        stays(2000, 800, 700).assert_no_violation();
+        stays(2000, 801, 700).assert_violation("P9, P10");
         // The key was never renewed.
-        stays(2000, 501, 600).assert_violation("P9, P10");
+        stays(2000, 501, 400).assert_violation("P9, P10");
         // The key was renewed for longer than a nomination lasts.
         stays(2000, 1500, 1800).assert_violation("P9, P10");
         // The key was renewed after the wait had ended.
