@@ -142,3 +142,7 @@ pub use types::holder::{Holder, Holders, Holds, LockInfo, Waiter};
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
+
+// Lets the unit tests share helpers with the test programs, which import the crate by its name.
+#[cfg(test)]
+extern crate self as redlease;

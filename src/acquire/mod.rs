@@ -246,6 +246,10 @@ impl<'a> Contender<'a> {
     async fn attempt_with_retries(&mut self) -> Result<Option<SingleKeyLock>, Error> {
         loop {
             match self.attempt().await {
+                Ok(Some(_)) if self.has_overtaken_nominee() => {
+                    self.discard_grant();
+                    break;
+                }
                 Ok(Some(granted)) => return self.hold(granted).await.map(Some),
                 Ok(None) => break,
                 Err(fault) => {
@@ -261,6 +265,15 @@ impl<'a> Contender<'a> {
             Some(voting) => Box::pin(self.attempt_once_more(voting)).await,
             None => Ok(None),
         }
+    }
+
+    /// Returns whether a quorum has reported during this call's attempt that our last release nominated
+    /// a waiter, and the call can wait for its turn (P11). A release ends when a majority has replied,
+    /// so even a nearby queue server's reply often comes just too late to prevent the attempt.
+    fn has_overtaken_nominee(&self) -> bool {
+        self.core.backend.voting().is_some()
+            && !self.is_last_attempt()
+            && self.core.table.was_contended(self.state())
     }
 
     /// Repeats an attempt that a quorum [left undecided](Voting::is_undecided), even if the caller's

@@ -85,6 +85,7 @@ mod tests {
             first: true,
             first_arrival: 1,
             ttl: Some(10 * SECOND),
+            holder: None,
             push_support,
         }
     }

@@ -110,6 +110,8 @@ pub(crate) struct QueuePosition {
     pub(crate) first_arrival: u64,
     /// The time until the holder's key expires unless it is renewed, or `None` if it has no TTL.
     pub(crate) ttl: Option<Duration>,
+    /// The UUID of the value in the key, if it has one. Only quorum servers report this.
+    pub(crate) holder: Option<Uuid>,
     pub(crate) push_support: PushSupport,
 }
 
@@ -154,6 +156,8 @@ pub(crate) enum LeaseStatus {
 #[expect(clippy::enum_variant_names, reason = "named after the usual reply")]
 pub(crate) enum Freed {
     Freed,
+    /// The claim's mutex went to the first waiter.
+    PassedOn,
     NotOurs,
     /// The lock is free now, and nothing suggests that it was lost, but a server that could confirm
     /// this has failed. Only a quorum gives this reply.

@@ -1,11 +1,14 @@
-//! Defines the `Voting` trait, which has the operations that only a quorum needs.
+//! Defines the traits that only a quorum needs: `Voting` for its extra operations, and `QueueHistory`
+//! for what its locker remembers for it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use uuid::Uuid;
 
 use crate::backend::{Attempt, BackendFuture, Claim, Fences};
+use crate::types::key::Key;
 use crate::types::value::Rank;
 
 /// A store whose servers grant a lock by majority vote.
@@ -52,4 +55,20 @@ pub(crate) trait Voting: Sync {
     /// majority has, or `None` if there are no such servers. The requests are cancelled if the
     /// runtime that sent them shuts down.
     fn remaining_replies(&self, claim: &Claim) -> Option<BoxFuture<'static, ()>>;
+}
+
+/// Remembers what a quorum has seen of each key's queue, beyond the claim that saw it.
+///
+/// A nominated waiter only has the key on one server, so nothing keeps other contenders from taking
+/// the remaining votes. These hints make them hold back (`quorum/nomination.rs`).
+pub(crate) trait QueueHistory: Send + Sync + 'static {
+    /// Records that one of our releases has nominated a waiter, so that the next call joins the queue.
+    fn record_pass(&self, key: &Arc<Key>);
+
+    /// Returns whether there has been such a release since shortly before the current holder's call.
+    /// The length of its wait and of its hold do not matter.
+    fn was_passed_on_recently(&self, key: &Key) -> bool;
+
+    /// Records which claim has the key on the queue server. Returns for how long it has been seen there.
+    fn record_claim_ahead(&self, key: &Key, uuid: Uuid) -> Duration;
 }

@@ -135,7 +135,8 @@ impl Builder {
             members.push(Arc::new(member));
         }
         check_quorum_size(members.len())?;
-        parts.start(Arc::new(Quorum::new(members, &listener)))
+        let quorum = Quorum::new(members, &listener, Arc::clone(&parts.table) as _);
+        parts.start(Arc::new(quorum))
     }
 
     /// Creates a locker for a master managed by Redis Sentinel without connecting to it.

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use crate::backend::Claim;
 use crate::error::Fault;
@@ -112,8 +113,12 @@ pub(super) struct KeyRecord {
 pub(super) struct Remembered {
     /// When to discard this record if the key is no longer in use.
     pub(super) forget_at: Moment,
-    /// Whether another process held the lock at the last attempt.
+    /// Whether another process held the lock at the last attempt, or was nominated by our release.
     pub(super) was_contended: bool,
+    /// When one of our releases last nominated a waiter on a quorum.
+    pub(super) passed_on_at: Option<Instant>,
+    /// The claim that last had the key on a quorum's queue server, and when we first saw it there.
+    pub(super) claim_ahead: Option<(Uuid, Instant)>,
     /// The contenders that are waiting in Redis, keyed by claim value.
     in_queue: BTreeMap<Arc<str>, Arc<LocalUser>>,
     /// The claims that have left the queue in Redis, newest first. A late heartbeat for one of them
@@ -288,10 +293,10 @@ impl KeyRecord {
         self.held.take(&held.claim)
     }
 
-    /// Returns what is remembered of the key, and keeps it for another [`CONTENTION_RETENTION`].
+    /// Returns what is remembered of the key, and keeps it for at least [`CONTENTION_RETENTION`].
     pub(super) fn remember(&mut self, clock: &Clock) -> &mut Remembered {
         let remembered = self.remembered.get_or_insert_default();
-        remembered.forget_at = clock.now() + CONTENTION_RETENTION;
+        remembered.forget_at = remembered.forget_at.max(clock.now() + CONTENTION_RETENTION);
         remembered
     }
 

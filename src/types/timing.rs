@@ -21,6 +21,11 @@ pub(crate) const MAX_CONTENDER_SILENCE: Duration =
 /// How long we remember that a key was contended. A waiter that has left can still be granted the
 /// lock for as long as Redis considers it alive (G6).
 pub(crate) const CONTENTION_RETENTION: Duration = MAX_WAITER_TTL;
+/// How long a process's contenders ignore a quorum's queues after a nomination has lasted too long.
+pub(crate) const QUEUELESS_PERIOD: Duration = Duration::from_secs(3);
+/// How long we remember that a release nominated a waiter on a quorum. If we overtook that waiter, it
+/// needs this long to give up its nomination, stay out of the queue, and join it again.
+pub(crate) const PASS_RETENTION: Duration = QUEUELESS_PERIOD.saturating_add(Duration::from_secs(2));
 /// Without push notifications, waiters and watches poll frequently for this long after the last
 /// change they saw. They then slow down to the heartbeat interval, because some managed services
 /// charge per request.

@@ -71,6 +71,8 @@ pub struct Counts {
     pub gave_up: u32,
     /// The turns of each process while this one had waiters.
     pub turns_waited_for: Vec<u32>,
+    /// The most turns in a row that went to other processes while this one had waiters.
+    pub most_turns_missed: u32,
 }
 
 /// The processes, which run until this is dropped. They are numbered in the order of their start.
@@ -104,17 +106,11 @@ impl Load {
 
     /// Measures until one of the processes has had this many turns.
     pub async fn measure(&mut self, turns: u32) -> Vec<Counts> {
-        for record in &mut *self.records.lock() {
-            record.counts = Counts {
-                turns_waited_for: vec![0; self.processes.len()],
-                ..Counts::default()
-            };
-        }
+        self.reset_counts();
         let deadline = Instant::now() + Duration::from_secs(120);
         loop {
             sleep(Duration::from_millis(100)).await;
-            propagate_panics(&mut self.tasks);
-            let counts = Vec::from_iter(self.records.lock().iter().map(|it| it.counts.clone()));
+            let counts = self.counts();
             if counts.iter().any(|it| it.turns >= turns) {
                 return counts;
             }
@@ -124,11 +120,33 @@ impl Load {
             );
         }
     }
+
+    pub async fn measure_for(&mut self, time: Duration) -> Vec<Counts> {
+        self.reset_counts();
+        sleep(time).await;
+        self.counts()
+    }
+
+    fn reset_counts(&self) {
+        for record in &mut *self.records.lock() {
+            record.turns_missed = 0;
+            record.counts = Counts {
+                turns_waited_for: vec![0; self.processes.len()],
+                ..Counts::default()
+            };
+        }
+    }
+
+    fn counts(&mut self) -> Vec<Counts> {
+        propagate_panics(&mut self.tasks);
+        Vec::from_iter(self.records.lock().iter().map(|it| it.counts.clone()))
+    }
 }
 
 #[derive(Default)]
 struct Record {
     waiters: u32,
+    turns_missed: u32,
     /// The value of the last guard. A handover keeps it.
     value: String,
     counts: Counts,
@@ -192,7 +210,12 @@ impl Process {
         }
         own.value = guard.value().to_owned();
         own.counts.turns += 1;
-        for record in records.iter_mut().filter(|it| it.waiters > 0) {
+        own.turns_missed = 0;
+        let numbered = records.iter_mut().enumerate();
+        for (number, record) in numbered.filter(|(_, it)| it.waiters > 0) {
+            record.turns_missed += u32::from(number != self.number);
+            let most = &mut record.counts.most_turns_missed;
+            *most = record.turns_missed.max(*most);
             if let Some(turns) = record.counts.turns_waited_for.get_mut(self.number) {
                 *turns += 1;
             }

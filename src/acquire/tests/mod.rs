@@ -66,7 +66,11 @@ async fn quorum_process_and_listener(
     let table = Arc::new(LockTable::new(clock.clone()));
     let members = servers.iter().map(|it| Arc::clone(it) as Arc<dyn Member>);
     let listener = QuorumPushListener::new(Arc::clone(&table) as _);
-    let quorum = Arc::new(Quorum::new(members.collect(), &listener));
+    let quorum = Arc::new(Quorum::new(
+        members.collect(),
+        &listener,
+        Arc::clone(&table) as _,
+    ));
     let core = LockerCore::start_on(&Handle::current(), quorum, table, clock, settings());
     core.connect(TIMEOUT).await.unwrap();
     (CoreHandle(core), listener)

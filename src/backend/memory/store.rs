@@ -9,6 +9,8 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use uuid::Uuid;
+
 use crate::backend::memory::stored_key::{StoredHolder, StoredKey, StoredWaiter};
 use crate::backend::{
     Adoption, Attempt, Claim, Fences, Freed, Grant, HeartbeatReply, InheritedPlace, KeepReply,
@@ -121,10 +123,9 @@ impl KeyAccess<'_> {
         self.ensure_compatible(claim.kind)?;
         if !self.extend(claim) {
             if !self.entry.queue.is_empty() || !self.entry.fits(claim.kind) {
-                let holder = self.entry.holders.first();
                 return Ok(Attempt::NotGranted {
                     ttl: self.entry.first_expiry(self.now),
-                    holder: holder.and_then(|holder| mutex_uuid(holder.value.as_bytes())),
+                    holder: self.holder_uuid(),
                 });
             }
             self.hold(claim, claim.ttl);
@@ -157,6 +158,7 @@ impl KeyAccess<'_> {
                 first: head.is_some_and(|head| head.claim.value == claim.value),
                 first_arrival: head.map_or(0, |head| head.arrived.nanos()),
                 ttl: self.entry.first_expiry(self.now),
+                holder: self.holder_uuid(),
                 push_support: PushSupport::All,
             }));
         };
@@ -199,6 +201,9 @@ impl KeyAccess<'_> {
             self.notifications.is_changed = true;
         } else {
             self.release_at(index);
+            if claim.kind == Kind::Mutex && !self.entry.holders.is_empty() {
+                return Freed::PassedOn;
+            }
         }
         Freed::Freed
     }
@@ -439,6 +444,10 @@ impl KeyAccess<'_> {
         let held = &mut self.entry.holders[index];
         held.expires = held.expires.max(self.now + ttl);
         true
+    }
+
+    fn holder_uuid(&self) -> Option<Uuid> {
+        mutex_uuid(self.entry.holders.first()?.value.as_bytes())
     }
 
     /// Returns the claim's index in the list of holders.

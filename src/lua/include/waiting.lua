@@ -23,6 +23,9 @@ end
 -- Builds the reply for a waiter that has to keep waiting.
 --   rest  the time until the earliest lease expires, ms
 local function wait(rest)
+  -- Only a quorum's waiters reserve no fencing tokens.
+  local ahead = ARGV[5] == '0' and redis.pcall('GET', KEYS[1])
+  local uuid = type(ahead) == 'string' and string.sub(ahead, 1, 36) or nil
   local first, arrived = first_waiter(now, value)
   redis.call('PEXPIRE', KEYS[3], QUEUE_TTL)
   redis.call('PEXPIRE', KEYS[4], QUEUE_TTL)
@@ -30,5 +33,5 @@ local function wait(rest)
     -- There may be more dead waiters, so tell the caller to send another heartbeat immediately.
     return {WAITING, 1, 0, 0}
   end
-  return {WAITING, first == value and 1 or 0, rest, arrived or 0}
+  return {WAITING, first == value and 1 or 0, rest, arrived or 0, uuid}
 end

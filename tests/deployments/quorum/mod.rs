@@ -11,6 +11,7 @@ mod queue;
 mod repair;
 mod split_votes;
 mod unlocking;
+mod zones;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

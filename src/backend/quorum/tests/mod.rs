@@ -3,6 +3,7 @@
 mod claim_state;
 mod fence;
 mod holder;
+pub(crate) mod link;
 mod member;
 mod nomination;
 mod patient;
@@ -22,6 +23,21 @@ use crate::util::clock::{Clock, Moment};
 
 const TTL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Remembers nothing. The tests in `acquire/` and `locker/` use a real lock table.
+struct NoHistory;
+
+impl QueueHistory for NoHistory {
+    fn record_pass(&self, _key: &Arc<Key>) {}
+
+    fn was_passed_on_recently(&self, _key: &Key) -> bool {
+        false
+    }
+
+    fn record_claim_ahead(&self, _key: &Key, _uuid: uuid::Uuid) -> Duration {
+        Duration::ZERO
+    }
+}
 
 struct Fixture {
     stores: Vec<Arc<Faulty>>,
@@ -43,6 +59,7 @@ impl Fixture {
             quorum: Quorum::new(
                 members.collect(),
                 &QuorumPushListener::new(Arc::new(NoopListener)),
+                Arc::new(NoHistory),
             ),
             stores,
             key: Arc::new(Key::new("", "k".to_owned())),

@@ -15,11 +15,10 @@ use crate::backend::redis::script::{Argument, Script, ServerMode};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::{CallProgress, ScriptCall};
 use crate::backend::redis::server::in_doubt::InDoubtRequest;
-use crate::backend::redis::server::reply::{Reply, remaining};
+use crate::backend::redis::server::reply::{Reply, holder_uuid, remaining};
 use crate::backend::{Attempt, Claim, Fences};
 use crate::error::Fault;
 use crate::types::kind::{Demand, Kind};
-use crate::types::value::mutex_uuid;
 
 // Reply codes of `acquire.lua`, `acquire_member.lua` and `shared_acquire.lua`.
 const TAKEN: i64 = 0;
@@ -203,10 +202,7 @@ fn parse_refusal(reply: &Reply, claim: &Claim) -> Result<Attempt, Fault> {
     match reply.items() {
         [Value::Int(TAKEN), Value::Int(ttl), holder @ ..] => Ok(Attempt::NotGranted {
             ttl: remaining(*ttl),
-            holder: match holder {
-                [Value::BulkString(value)] => mutex_uuid(value),
-                _ => None,
-            },
+            holder: holder_uuid(holder),
         }),
         [Value::Int(SECOND_NAME), _] => Err(DuplicateServer::fault(reply.connection.server())),
         [Value::Int(BAD_COUNTER), _] => Err(reply.bad_counter(claim)),

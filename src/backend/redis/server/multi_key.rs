@@ -106,7 +106,7 @@ impl Server {
             _ => reply.numbers(claims.len())?,
         };
         let outcomes = numbers.into_iter().map(release_outcome);
-        let if_freed = |outcome| (outcome == Freed::Freed).then_some(outcome);
+        let if_freed = |outcome| (outcome != Freed::NotOurs).then_some(outcome);
         Ok(outcomes.map(if_freed).collect())
     }
 

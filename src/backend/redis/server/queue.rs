@@ -12,7 +12,7 @@ use crate::backend::redis::router::ConnectionChoice;
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
-use crate::backend::redis::server::reply::remaining;
+use crate::backend::redis::server::reply::{holder_uuid, remaining};
 use crate::backend::{Claim, Fences, HeartbeatReply, InheritedPlace, PushSupport, QueuePosition};
 use crate::error::Fault;
 use crate::types::kind::{Demand, Kind};
@@ -85,6 +85,7 @@ impl Server {
                 Value::Int(is_first),
                 Value::Int(ttl),
                 Value::Int(arrived),
+                holder @ ..,
             ] => {
                 if claim.kind == Kind::Mutex {
                     self.ensure_not_a_counter(&claim.key, timeout).await?;
@@ -94,6 +95,7 @@ impl Server {
                     first: *is_first == 1,
                     first_arrival: arrived.unsigned_abs(),
                     ttl: remaining(*ttl),
+                    holder: holder_uuid(holder),
                     push_support: self.push_support(connection, claim.kind),
                 }))
             }

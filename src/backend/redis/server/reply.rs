@@ -16,11 +16,13 @@ use std::time::Duration;
 
 use redis::Value;
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use crate::backend::Claim;
 use crate::backend::redis::connection::Connection;
 use crate::error::Fault;
 use crate::types::options::lease_time;
+use crate::types::value::mutex_uuid;
 use crate::util::abbreviate::Abbreviated;
 use crate::util::clock::Moment;
 
@@ -135,4 +137,12 @@ impl Reply {
 /// Converts a `PTTL` result. Returns `None` if it is negative, meaning that the key has no expiry.
 pub(super) fn remaining(pttl: i64) -> Option<Duration> {
     u64::try_from(pttl).ok().map(Duration::from_millis)
+}
+
+/// Parses the item that a quorum server appends to a refusal.
+pub(super) fn holder_uuid(last_items: &[Value]) -> Option<Uuid> {
+    match last_items {
+        [Value::BulkString(value)] => mutex_uuid(value),
+        _ => None,
+    }
 }

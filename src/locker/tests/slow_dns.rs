@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::time::sleep;
 
-use super::*;
+use crate::locker::*;
 use crate::util::dns::Resolver;
 
 const URLS: [&str; 4] = [

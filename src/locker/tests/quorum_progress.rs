@@ -1,0 +1,321 @@
+//! Every process gets its turns on a quorum, whatever its distance to each server.
+//! `tests/conformance/in_memory/progress.rs` tests the same on one server, and
+//! `tests/deployments/quorum/zones.rs` runs the main cases on real servers.
+
+use std::env;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep};
+
+use super::load::{Behaviour, Calls, Counts, Limit, Load};
+use crate::backend::memory::Memory;
+use crate::backend::quorum::tests::link::Link;
+use crate::backend::quorum::{Quorum, QuorumPushListener};
+use crate::backend::{Backend, Claim, Fences};
+use crate::lock::Lock;
+use crate::locker::Locker;
+use crate::table::LockTable;
+use crate::types::key::Key;
+use crate::types::kind::Kind;
+use crate::util::clock::Clock;
+use crate::watchdog::{CoreHandle, LockerCore};
+
+const MILLISECOND: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// A generated case is measured for at least this many rounds.
+const ROUNDS: u32 = 8;
+const KEY: &str = "k";
+
+/// A process's round trip to each server, in milliseconds. The first server keeps the queue.
+type Distances = [u32; 3];
+const NEAR: Distances = [0; 3];
+const FAR_FROM_QUEUE: Distances = [40, 0, 0];
+
+struct Network {
+    clock: Clock,
+    servers: [Arc<Memory>; 3],
+    links: Vec<[Arc<Link>; 3]>,
+    has_pushes: bool,
+}
+
+impl Network {
+    fn new() -> Self {
+        let clock = Clock::paused_or_system();
+        Self {
+            servers: [(); 3].map(|()| Arc::new(Memory::new(clock.clone()))),
+            clock,
+            links: Vec::new(),
+            has_pushes: true,
+        }
+    }
+
+    /// Returns the lock of a new process.
+    fn lock_at(&mut self, distances: Distances) -> Lock {
+        let clock = self.clock.clone();
+        let table = Arc::new(LockTable::new(clock.clone()));
+        let listener = QuorumPushListener::new(Arc::clone(&table) as _);
+        let links = [0, 1, 2].map(|server| {
+            let listener = self.has_pushes.then(|| Arc::clone(&listener) as _);
+            Link::new(
+                &self.servers[server],
+                distances[server] * MILLISECOND,
+                listener,
+            )
+        });
+        let members = links.iter().map(|link| Arc::clone(link) as _).collect();
+        self.links.push(links);
+        let quorum = Arc::new(Quorum::new(members, &listener, Arc::clone(&table) as _));
+        let settings = Locker::builder().check().unwrap();
+        let core = LockerCore::start_on(&Handle::current(), quorum, table, clock, settings);
+        let handle = Arc::new(CoreHandle(core));
+        Locker { handle }.mutex(KEY)
+    }
+
+    fn freeze(&self, server: usize) {
+        self.links.iter().for_each(|links| links[server].freeze());
+    }
+}
+
+fn cancelling_service(rate: u32, limit: Duration, work: Duration) -> Behaviour {
+    Behaviour {
+        calls: Calls::PerSecond(rate),
+        limit: Limit::Timeout(limit),
+        work,
+    }
+}
+
+/// Asserts that no process had to wait for more than one turn of each other process.
+#[track_caller]
+fn assert_strict_turns(all: &[Counts]) {
+    let is_fair =
+        |counts: &Counts| counts.turns > 0 && (counts.most_turns_missed as usize) < all.len();
+    assert!(
+        all.iter().all(is_fair),
+        "P11: the processes must take turns: {all:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn p11_a_looping_process_does_not_overtake_the_waiter_that_it_has_nominated() {
+    for distances in [NEAR, FAR_FROM_QUEUE] {
+        for hold in [100, 500, 4000, 20_000].map(Duration::from_millis) {
+            let (mut network, mut load) = (Network::new(), Load::default());
+            load.start(network.lock_at(distances), Behaviour::worker(hold));
+            load.start(network.lock_at([10; 3]), Behaviour::worker(hold));
+            // From far away, the first nominee is overtaken, because nothing has shown it yet.
+            sleep(5 * SECOND + 2 * hold).await;
+            assert_strict_turns(&load.measure_for(20 * hold).await);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn p11_an_attempt_gives_its_votes_back_if_the_queue_server_replied_just_too_late() {
+    let (mut network, mut load) = (Network::new(), Load::default());
+    load.start(network.lock_at([6, 4, 4]), Behaviour::worker(SECOND));
+    sleep(SECOND / 2).await;
+    let guard = network.lock_at([40; 3]).try_lock_for(SECOND).await.unwrap();
+    assert!(guard.is_some(), "P11: the waiter must get the next turn");
+}
+
+#[tokio::test(start_paused = true)]
+async fn p11_the_first_waiter_does_not_take_the_votes_of_a_nominee() {
+    for (has_pushes, distances) in [(true, [10; 3]), (true, [0, 40, 40]), (false, [10; 3])] {
+        let (mut network, mut load) = (Network::new(), Load::default());
+        network.has_pushes = has_pushes;
+        load.start(
+            network.lock_at(NEAR),
+            cancelling_service(50, 2 * SECOND, 400 * MILLISECOND),
+        );
+        for _ in 0..3 {
+            load.start(
+                network.lock_at(distances),
+                Behaviour::worker(200 * MILLISECOND),
+            );
+        }
+        sleep(10 * SECOND).await;
+        let all = load.measure_for(60 * SECOND).await;
+        assert!(
+            all[1..]
+                .iter()
+                .all(|it| it.turns > 0 && it.most_turns_missed <= 3),
+            "P11: each worker must get a turn in each round: {all:?}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn p11_the_queue_leaves_a_frozen_server_although_every_heartbeat_is_cancelled() {
+    let (mut network, mut load) = (Network::new(), Load::default());
+    for _ in 0..2 {
+        load.start(
+            network.lock_at([2; 3]),
+            cancelling_service(40, SECOND / 2, 20 * MILLISECOND),
+        );
+    }
+    sleep(3 * SECOND).await;
+    network.freeze(0);
+    let all = load.measure_for(10 * SECOND).await;
+    assert!(
+        all.iter().all(|it| it.served > 50),
+        "P11: both replicas must keep serving: {all:?}"
+    );
+}
+
+/// No single call is in the queue for as long as a nomination can last.
+#[tokio::test(start_paused = true)]
+async fn p11_cancelled_calls_notice_a_stale_key_whatever_its_ttl() {
+    for ttl in [3 * SECOND, DAY] {
+        let (mut network, mut load) = (Network::new(), Load::default());
+        let key = Arc::new(Key::new("", KEY.to_owned()));
+        let value = uuid::Uuid::new_v4().to_string().into();
+        let stale = Arc::new(Claim::new(key, value, Kind::Mutex, ttl));
+        network.servers[0]
+            .acquire(&stale, Fences::floor(1), SECOND)
+            .await
+            .unwrap();
+        let held = network.lock_at(NEAR).lock().await.unwrap();
+        load.start(
+            network.lock_at([2; 3]).ttl(ttl),
+            cancelling_service(50, SECOND / 5, 20 * MILLISECOND),
+        );
+        sleep(SECOND / 5).await;
+        drop(held);
+        let all = load.measure_for(SECOND).await;
+        assert!(
+            all[0].turns > 1,
+            "P11: the calls must get the lock: {all:?}"
+        );
+    }
+}
+
+async fn time_to_unlock(lock: &Lock, hold: Duration) -> Duration {
+    let guard = lock.lock().await.unwrap();
+    sleep(hold).await;
+    let start = Instant::now();
+    guard.unlock().await.unwrap();
+    start.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_only_waits_for_the_queue_server_after_a_long_hold_of_a_contended_lock() {
+    let mut network = Network::new();
+    let (lock, rival) = (network.lock_at(FAR_FROM_QUEUE), network.lock_at(NEAR));
+    assert_eq!(time_to_unlock(&lock, SECOND).await, Duration::ZERO);
+
+    tokio::join!(time_to_unlock(&lock, SECOND), async {
+        sleep(SECOND / 2).await;
+        time_to_unlock(&rival, SECOND).await
+    });
+    assert_eq!(time_to_unlock(&lock, SECOND).await, 40 * MILLISECOND);
+    assert_eq!(time_to_unlock(&lock, SECOND / 10).await, Duration::ZERO);
+
+    network.freeze(0);
+    assert!(time_to_unlock(&lock, SECOND / 5).await <= SECOND / 20);
+    time_to_unlock(&lock, 5 * SECOND).await;
+    assert_eq!(time_to_unlock(&lock, SECOND).await, Duration::ZERO);
+}
+
+/// A load on a quorum, generated from a seed.
+#[derive(Debug)]
+struct Case {
+    processes: Vec<(Distances, Behaviour)>,
+    ttl: Duration,
+    has_pushes: bool,
+    /// The longest time in which each process has one turn.
+    round: Duration,
+}
+
+impl Case {
+    fn new(seed: u64) -> Self {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let holds = (0..random.usize(2..5))
+            .map(|_| random.choice([10, 30, 100, 200, 500, 4000]).unwrap() * MILLISECOND);
+        let holds = Vec::from_iter(holds);
+        let round: Duration = holds.iter().map(|hold| *hold + SECOND / 5).sum();
+        let process = |work| {
+            let limits = [Limit::Wait, Limit::TryLockFor, Limit::Timeout];
+            let limit = random.choice(limits).unwrap()(2 * round);
+            let (calls, limit) = match random.u32(..4) {
+                0 => (Calls::PerSecond(random.u32(5..30)), limit),
+                1 => (Calls::Loops(random.u32(1..4)), limit),
+                _ => (Calls::Loops(random.u32(1..3)), Limit::None),
+            };
+            let distances = NEAR.map(|_| random.choice([0, 2, 10, 20, 40]).unwrap());
+            (distances, Behaviour { calls, limit, work })
+        };
+        Self {
+            processes: holds.into_iter().map(process).collect(),
+            ttl: random
+                .choice([SECOND, 2 * SECOND, 10 * SECOND, DAY])
+                .unwrap(),
+            has_pushes: random.u32(..4) > 0,
+            round,
+        }
+    }
+
+    #[tokio::main(flavor = "current_thread", start_paused = true)]
+    async fn measure(&self, frozen: Option<usize>) -> Vec<Counts> {
+        // The library's jitter comes from this thread's generator.
+        fastrand::seed(0);
+        let (mut network, mut load) = (Network::new(), Load::default());
+        network.has_pushes = self.has_pushes;
+        for &(distances, behaviour) in &self.processes {
+            load.start(network.lock_at(distances).ttl(self.ttl), behaviour);
+        }
+        sleep(2 * self.round).await;
+        if let Some(server) = frozen {
+            network.freeze(server);
+        }
+        sleep(5 * SECOND + self.round).await;
+        load.measure_for(10 * SECOND + ROUNDS * self.round).await
+    }
+}
+
+/// Returns the seeds to run. Set `REDLEASE_SEEDS` for a longer search.
+fn seeds(usual: u64) -> Range<u64> {
+    0..env::var("REDLEASE_SEEDS").map_or(usual, |count| count.parse().unwrap())
+}
+
+fn assert_half_of_each_rivals_turns(case: &Case, frozen: Option<usize>) {
+    let all = case.measure(frozen);
+    for counts in &all {
+        let most = *counts.turns_waited_for.iter().max().unwrap();
+        assert!(
+            counts.turns >= ROUNDS / 2 && 2 * counts.turns >= most,
+            "P11: each process must get half as many turns as each rival: {case:?}, {all:?}"
+        );
+    }
+}
+
+#[test]
+fn p11_no_waiting_process_gets_less_than_half_of_a_rivals_turns() {
+    for seed in seeds(10) {
+        assert_half_of_each_rivals_turns(&Case::new(seed), None);
+    }
+}
+
+#[test]
+fn p11_turns_stay_fair_while_a_server_without_the_queue_is_frozen() {
+    for seed in seeds(3) {
+        for server in [1, 2] {
+            assert_half_of_each_rivals_turns(&Case::new(seed), Some(server));
+        }
+    }
+}
+
+/// The turns can be uneven, because rivals carry on while a waiter tries the frozen queue again.
+#[test]
+fn p11_every_process_gets_turns_while_the_queue_server_is_frozen() {
+    for case in seeds(6).map(Case::new) {
+        let all = case.measure(Some(0));
+        assert!(
+            all.iter().all(|counts| counts.turns >= ROUNDS / 2),
+            "P11: each process must get turns: {case:?}, {all:?}"
+        );
+    }
+}

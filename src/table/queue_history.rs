@@ -1,0 +1,57 @@
+//! Remembers what a quorum has seen of a key's queue, from one call to the next.
+//!
+//! This is part of what the table remembers about a contended key, so it lasts for as long as the key
+//! is in use, and is discarded with it (K1).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use crate::backend::QueueHistory;
+use crate::table::LockTable;
+use crate::types::key::Key;
+use crate::types::timing::PASS_RETENTION;
+
+impl QueueHistory for LockTable {
+    fn record_pass(&self, key: &Arc<Key>) {
+        loop {
+            // The key may have left the table when a majority replied to its release.
+            let state = self.get_or_insert(key);
+            let mut record = state.lock();
+            if record.is_retired {
+                continue;
+            }
+            if !self.is_closed() {
+                let remembered = record.remember(&self.clock);
+                remembered.forget_at = self.clock.now() + PASS_RETENTION;
+                remembered.was_contended = true;
+                remembered.passed_on_at = Some(Instant::now());
+            }
+            return self.reschedule(&state, record);
+        }
+    }
+
+    fn was_passed_on_recently(&self, key: &Key) -> bool {
+        let Some(state) = self.get(key.name()) else {
+            return false;
+        };
+        let record = state.lock();
+        let passed_on_at = record.remembered.as_ref().and_then(|it| it.passed_on_at);
+        // A holder keeps its turn until its release has finished (K2).
+        let both = record.turn.as_ref().zip(passed_on_at);
+        both.is_some_and(|(holder, at)| holder.arrived < at + PASS_RETENTION)
+    }
+
+    fn record_claim_ahead(&self, key: &Key, uuid: Uuid) -> Duration {
+        let Some(state) = self.get(key.name()) else {
+            return Duration::ZERO;
+        };
+        let mut record = state.lock();
+        let ahead = &mut record.remembered.get_or_insert_default().claim_ahead;
+        ahead.take_if(|(known, _)| *known != uuid);
+        let (_, since) = ahead.get_or_insert_with(|| (uuid, Instant::now()));
+        since.elapsed()
+    }
+}

@@ -1,0 +1,116 @@
+//! Processes take turns on real servers, although they are not equally far away.
+
+use std::time::Duration;
+
+use redlease::{Lock, Locker};
+use testkit::{DEADLINE, Mode, Proxy, Servers, eventually};
+
+use super::lenient_builder;
+use crate::common::load::{Behaviour, Calls, Limit, Load};
+use crate::common::waiters::{done, poll_pending, queued, until_queued, wait_for};
+
+const KEY: &str = "k";
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+/// Starts three servers, of which the first keeps the queue.
+fn servers_by_name() -> Servers {
+    let mut servers = Servers::start(3);
+    servers.0.sort_by_key(|server| server.url());
+    servers
+}
+
+/// Returns the lock of a new process and its links, whose names sort like the servers' names.
+async fn process_at(servers: &Servers, round_trips: [u32; 3]) -> (Lock, Vec<Proxy>) {
+    let mut links = servers.links_from(0, Duration::ZERO);
+    links.sort_by_key(Proxy::url);
+    for ((link, server), millis) in links.iter().zip(&servers.0).zip(round_trips) {
+        link.redirect_to(server.announced_port());
+        let one_way = Mode::Delay(millis * MILLISECOND / 2);
+        link.set(one_way, one_way);
+    }
+    let locker = lenient_builder().quorum(links.iter().map(Proxy::url)).await;
+    (locker.unwrap().mutex(KEY), links)
+}
+
+#[tokio::test]
+async fn p11_a_call_after_a_release_queues_behind_the_nominated_waiter() {
+    let servers = servers_by_name();
+    let (near, near_links) = process_at(&servers, [0; 3]).await;
+    let (far, _links) = process_at(&servers, [40; 3]).await;
+    let held = near.lock().await.unwrap();
+    eventually("every server has the key", || {
+        servers.all_have(KEY, held.value())
+    })
+    .await;
+    let nominee = wait_for(&far);
+    until_queued(&servers.0[0], KEY, 1).await;
+
+    // This makes the queue server's reply part of the majority.
+    near_links[2].set(Mode::Pass, Mode::Hold);
+    held.unlock().await.unwrap();
+    near_links[2].pass();
+    tokio::select! {
+        _ = near.lock() => panic!("P11: the distant waiter must get the next turn"),
+        _ = done(nominee) => {}
+    }
+}
+
+/// The queue server says whose key it has, so that a waiter can tell how long it has been there.
+#[tokio::test]
+async fn p11_a_waiter_that_inherits_the_first_place_leaves_a_nominee_time_to_vote() {
+    let servers = servers_by_name();
+    let (holder, _links) = process_at(&servers, [0; 3]).await;
+    let (service, _links) = process_at(&servers, [0; 3]).await;
+    let held = holder.lock().await.unwrap();
+    eventually("every server has the key", || {
+        servers.all_have(KEY, held.value())
+    })
+    .await;
+    let cancelled = wait_for(&service);
+    until_queued(&servers.0[0], KEY, 1).await;
+    let mut successor = Box::pin(service.lock());
+    poll_pending(&mut successor);
+
+    let nominated = tokio::time::Instant::now();
+    let nominee = "0b9f3c1e-1111-4111-8111-123456789abc";
+    let () = servers.0[0].command(&["SET", KEY, nominee, "PX", "600000"]);
+    held.unlock().await.unwrap();
+    cancelled.abort();
+    let acquired = tokio::time::timeout(DEADLINE, successor).await;
+    let _guard = acquired
+        .expect("P11: a key that stays must count as stale")
+        .unwrap();
+    assert!(
+        nominated.elapsed() >= 250 * MILLISECOND,
+        "P11: the nominee must get time to collect its votes"
+    );
+}
+
+#[tokio::test]
+async fn p11_replicas_that_cancel_their_calls_leave_the_queue_of_a_frozen_server() {
+    let servers = servers_by_name();
+    let mut load = Load::default();
+    let service = Behaviour {
+        calls: Calls::PerSecond(80),
+        limit: Limit::Timeout(200 * MILLISECOND),
+        work: 20 * MILLISECOND,
+    };
+    let (holder, _links) = process_at(&servers, [0; 3]).await;
+    let held = holder.lock().await.unwrap();
+    for _ in 0..2 {
+        let locker = Locker::quorum(servers.urls()).await.unwrap();
+        load.start(locker.mutex(KEY), service);
+    }
+    eventually("both replicas are queued", || {
+        queued(&servers.0[0], KEY) >= 2
+    })
+    .await;
+    servers.0[0].freeze();
+    eventually("P11: the queue moves to the next server", || {
+        queued(&servers.0[1], KEY) > 0
+    })
+    .await;
+    drop(held);
+    load.measure(3).await;
+    servers.0[0].thaw();
+}
