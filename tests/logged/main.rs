@@ -18,6 +18,7 @@ mod observing;
 mod proxies;
 mod restart_grace;
 mod self_deadlock;
+mod sentinel_placeholder;
 mod sentinel_search;
 mod slow_replies;
 mod suitability;

@@ -3,6 +3,7 @@
 mod back_to_back_failovers;
 mod faults;
 pub(crate) mod manual_failover;
+mod placeholder;
 mod recreated;
 pub(crate) mod shared_address;
 mod stale;

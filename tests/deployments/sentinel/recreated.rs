@@ -21,13 +21,13 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Waits until the locker has stopped checking the sentinel. It does that every 2 s, and in some of
 /// these tests, a timeout and the backoff can add 5 s.
-async fn until_checked(link: &Proxy) {
+pub(super) async fn until_checked(link: &Proxy) {
     until_only_pings(link, 8).await;
 }
 
 /// Waits until the locker has sent `count` `PING`s since its last new connection. The task that checks
 /// the sentinel sends one a second after each reply, so a stall on either side does not count as time.
-async fn until_only_pings(link: &Proxy, count: usize) {
+pub(super) async fn until_only_pings(link: &Proxy, count: usize) {
     let (mut connections, mut pings) = (link.accepted(), link.pings());
     eventually("the locker only sends PINGs", || {
         if link.accepted() != connections {
@@ -38,17 +38,17 @@ async fn until_only_pings(link: &Proxy, count: usize) {
     .await;
 }
 
-fn link_to(sentinel: &Server) -> Proxy {
+pub(super) fn link_to(sentinel: &Server) -> Proxy {
     Proxy::in_front_of(sentinel.port)
 }
 
-async fn connect_to_listed(links: &[Proxy]) -> Locker {
+pub(super) async fn connect_to_listed(links: &[Proxy]) -> Locker {
     let urls = links.iter().map(Proxy::url);
     builder().sentinel(urls, MASTER).await.unwrap()
 }
 
 /// Announces a failover in epoch 1. The old master keeps working.
-async fn assert_first_failover_is_followed(locker: &Locker, sentinels: &[Server]) {
+pub(super) async fn assert_first_failover_is_followed(locker: &Locker, sentinels: &[Server]) {
     let new = isolating_master();
     sentinels.iter().for_each(|it| announce(it, &new, 1));
     eventually("the locker has switched", || uses_master(locker, &new)).await;

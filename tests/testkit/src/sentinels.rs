@@ -329,9 +329,14 @@ impl Sentinels {
 impl Server {
     /// Replaces a sentinel with a new one on the same port, which monitors nothing.
     pub fn recreate_sentinel(&mut self) {
+        self.recreate_sentinel_with("");
+    }
+
+    /// Replaces a sentinel with a new one on the same port, which starts with `configuration`.
+    pub fn recreate_sentinel_with(&mut self, configuration: &str) {
         self.kill();
-        fs::write(self.folder().join(CONFIGURATION), "")
-            .expect("emptying the sentinel's configuration should succeed");
+        fs::write(self.folder().join(CONFIGURATION), configuration)
+            .expect("replacing the sentinel's configuration should succeed");
         self.restart();
     }
 

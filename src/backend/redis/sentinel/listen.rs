@@ -144,7 +144,10 @@ async fn check_while_suspect(sentinels: &Arc<Sentinels>, sentinel: &Sentinel) {
             continue;
         }
         let deadline = Instant::now() + sentinels.command_timeout.max(CHECK_INTERVAL);
-        let reply = sentinels.query(sentinel, deadline).await;
+        let reply = match sentinels.query(sentinel, deadline).await {
+            Ok(reply) if sentinels.is_placeholder(&reply) => Err(QueryError::Placeholder),
+            reply => reply,
+        };
         // A query that is only for the epoch must not start patient queries by failing. They could
         // reach a stale sentinel just after a round has lowered our epoch (E3).
         if checks_health || sentinel.is_suspect() {
@@ -198,7 +201,7 @@ async fn subscribe(
             // The user is not allowed to subscribe. Fall back to polling by running a round after
             // each attempt.
             Err(QueryError::Redis(error)) if is_refusal(&error) => sentinels.hint.notify_one(),
-            Err(_) => sentinel.on_failed_subscription(),
+            Err(_) => sentinel.mark_suspect(),
         }
         sleep(pauses.next()).await;
     }

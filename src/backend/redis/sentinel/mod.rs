@@ -5,7 +5,7 @@
 //!
 //! 1. Before opening a connection, we query all sentinels in a [`round`]. Once the connection is open,
 //!    the server must confirm that it is a master. A failed round is thus retried for as long as the
-//!    master is needed.
+//!    master is needed. A [`placeholder`] does not count as an answer.
 //! 2. The watchdog subscribes to the [`announcements`] of *every* sentinel, and checks those that
 //!    have failed (see [`listen`]). Announcements are only hints, because they can be lost or late.
 //! 3. If only one address is listed, we [`search`] it for further sentinels, and keep each as a
@@ -30,6 +30,7 @@ mod client;
 mod epoch;
 mod listen;
 mod peer;
+mod placeholder;
 mod round;
 mod search;
 #[cfg(test)]

@@ -11,7 +11,9 @@ use crate::backend::fan_out::FanOut;
 use crate::backend::redis::pool::endpoint::FoundServer;
 use crate::backend::redis::sentinel::Sentinels;
 use crate::backend::redis::sentinel::choice::{Event, RoundKind};
-use crate::backend::redis::sentinel::client::{MasterAddress, QueryError, ReportedMaster};
+use crate::backend::redis::sentinel::client::{
+    MasterAddress, QueryError, ReportedMaster, Sentinel,
+};
 use crate::backend::redis::sentinel::epoch::Epoch;
 use crate::error::Fault;
 
@@ -34,12 +36,22 @@ impl Sentinels {
         let _ = self.first_round_started.set(());
         let known_epoch = self.choice.lock().epoch();
         let (reply, late) = self.run_round(kind, known_epoch, deadline).await?;
-        self.handle(Event::Reply(self.to_reply(kind, began, &reply)));
+        let is_placeholder = self.is_placeholder(&reply);
+        if !is_placeholder {
+            self.handle(Event::Reply(self.to_reply(kind, began, &reply)));
+        }
         let server = self.choice.lock().master().cloned();
         let server = server.expect("there is a master after the first reply");
         if late.outstanding() > 0 {
             let epoch = reply.address.epoch;
             tokio::spawn(Arc::clone(self).read_late_replies(kind, began, epoch, late));
+        }
+        // All sentinels can have a placeholder for longer than a lease lasts, so we keep connecting to
+        // our master. If it is blocked, the caller has to back off instead.
+        if is_placeholder && !self.choice.lock().is_usable(&server.name) {
+            let text = "the master has been replaced, and the sentinels only name the placeholder \
+                        0.0.0.0";
+            return Err(Fault::new(false, &self.name, io::Error::other(text)));
         }
         Ok(FoundServer {
             dns_delay: reply.dns_delay,
@@ -59,6 +71,7 @@ impl Sentinels {
         let deadline = Instant::now() + LATE_REPLY_WINDOW;
         while let Ok(Some((_, reply))) = timeout_at(deadline, late.next()).await {
             if let Ok(reply) = reply
+                && !reply.may_be_placeholder
                 && reply.address.epoch.is_higher_than(epoch)
             {
                 epoch = reply.address.epoch;
@@ -72,7 +85,7 @@ impl Sentinels {
     ///
     /// A reply with an epoch lower than `known_epoch` may come from a sentinel that is partitioned
     /// from the others. If those are the only replies so far, we wait for a better one until half
-    /// of the time before `deadline` has passed.
+    /// of the time before `deadline` has passed. The same goes for a possible placeholder.
     async fn run_round(
         self: &Arc<Self>,
         kind: RoundKind,
@@ -89,7 +102,7 @@ impl Sentinels {
                 // A round may have had little time, so only `check_while_suspect` records timeouts.
                 // An epoch check records nothing, for the reason given there.
                 if kind == RoundKind::Ordinary && !matches!(reply, Err(QueryError::TimedOut)) {
-                    sentinel.record(reply.as_ref().map(drop));
+                    this.record_health(&sentinel, reply.as_ref());
                 }
                 reply
             });
@@ -106,7 +119,8 @@ impl Sentinels {
             }
             match reply {
                 Ok(reply) => {
-                    may_all_be_stale &= reply.address.epoch.is_lower_than(known_epoch);
+                    may_all_be_stale &=
+                        reply.may_be_placeholder || reply.address.epoch.is_lower_than(known_epoch);
                     let wait_until = if may_all_be_stale {
                         halfway + reply.dns_delay
                     } else {
@@ -128,6 +142,20 @@ impl Sentinels {
         match best(named) {
             Some(reply) => Ok((reply, fan_out)),
             None => Err(self.no_master(&errors)),
+        }
+    }
+
+    fn record_health(&self, sentinel: &Sentinel, reply: Result<&ReportedMaster, &QueryError>) {
+        match reply {
+            Ok(reply) if self.is_placeholder(reply) => {
+                sentinel.record(Err(&QueryError::Placeholder))
+            }
+            // We can only tell once the round has chosen a master, so ask again later.
+            Ok(reply) if reply.may_be_placeholder => {
+                sentinel.record(Ok(()));
+                sentinel.mark_suspect();
+            }
+            reply => sentinel.record(reply.map(drop)),
         }
     }
 
@@ -155,8 +183,13 @@ async fn next_reply<T>(replies: &mut FanOut<T>, round_ends: Option<Instant>) -> 
 }
 
 /// Picks the reply with the highest epoch, because while the sentinels disagree, both servers claim to
-/// be the master. If several replies have that epoch, the most common one wins.
-fn best(named: Vec<(usize, ReportedMaster)>) -> Option<ReportedMaster> {
+/// be the master. If several replies have that epoch, the most common one wins. A possible
+/// placeholder only counts if there is no other reply.
+fn best(mut named: Vec<(usize, ReportedMaster)>) -> Option<ReportedMaster> {
+    let may_be_placeholder = named.iter().all(|(_, reply)| reply.may_be_placeholder);
+    if !may_be_placeholder {
+        named.retain(|(_, reply)| !reply.may_be_placeholder);
+    }
     let replies = || named.iter().map(|(_, reply)| reply);
     let votes =
         |address: &MasterAddress| replies().filter(|other| other.address == *address).count();
@@ -169,6 +202,7 @@ fn best(named: Vec<(usize, ReportedMaster)>) -> Option<ReportedMaster> {
         address: address.clone(),
         votes: votes(address),
         is_failing_over: replies().any(|reply| reply.is_failing_over && reply.address == *address),
+        may_be_placeholder,
         dns_delay: replies().map(|reply| reply.dns_delay).max()?,
     })
 }
@@ -190,6 +224,7 @@ mod tests {
             address: address.clone(),
             votes: 1,
             is_failing_over: false,
+            may_be_placeholder: false,
             dns_delay: Duration::ZERO,
         });
         let replies = replies.enumerate().collect();

@@ -56,6 +56,7 @@ fn reported(port: u16) -> ReportedMaster {
         address: MasterAddress { host, port, epoch },
         votes: 1,
         is_failing_over: false,
+        may_be_placeholder: false,
         dns_delay: Duration::ZERO,
     }
 }

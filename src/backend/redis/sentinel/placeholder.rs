@@ -1,0 +1,36 @@
+//! Recognizes a sentinel that has not been given its real master yet.
+//!
+//! OT-CONTAINER-KIT's Kubernetes operator starts each sentinel with a master at `0.0.0.0`, and
+//! corrects that later. Such a *placeholder* must not take us away from our master, and must not end
+//! the epoch checks, because no announcement that we subscribe to follows the correction.
+//!
+//! A local setup can really monitor `0.0.0.0`, and gives the same answer until the sentinel has
+//! reached that server. The answer therefore ranks last in a round, but is only ignored if we already
+//! have another master.
+
+use std::collections::HashMap;
+
+use crate::backend::redis::sentinel::Sentinels;
+use crate::backend::redis::sentinel::client::{MasterAddress, ReportedMaster};
+use crate::backend::redis::sentinel::epoch::Epoch;
+
+/// Returns whether a sentinel was configured with a master at `0.0.0.0`, and has not reached it.
+/// `state` is its reply to `SENTINEL MASTER`.
+pub(super) fn may_be_placeholder(address: &MasterAddress, state: &HashMap<String, String>) -> bool {
+    // A failover also clears the run ID for a moment, but it raises the epoch.
+    address.host == "0.0.0.0"
+        && address.epoch == Epoch::Known(0)
+        && state.get("runid").is_some_and(String::is_empty)
+}
+
+impl Sentinels {
+    /// Returns whether an answer has to be ignored, and counts as a failure of its sentinel.
+    pub(super) fn is_placeholder(&self, reported: &ReportedMaster) -> bool {
+        if !reported.may_be_placeholder {
+            return false;
+        }
+        let named = self.master_at(&reported.address).server;
+        let choice = self.choice.lock();
+        choice.master().is_some_and(|ours| ours.name != named.name)
+    }
+}
