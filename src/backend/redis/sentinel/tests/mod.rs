@@ -307,6 +307,49 @@ async fn a_peer_only_blocks_the_master_until_a_failback_or_until_it_falls_silent
     }
 }
 
+/// The peer may lead the next failover, and no other sentinel would announce its start.
+#[tokio::test(start_paused = true)]
+async fn p1_we_keep_listening_to_a_peer_that_is_slow_to_hear_of_a_failover() {
+    let sentinels = behind_one_address();
+    round(&sentinels, 2, 1);
+    let is_dropped = || {
+        let mut named = sentinels.master_at(&reported(1).address);
+        named.epoch = Epoch::Known(0);
+        let agreed = &server(1);
+        let actions = sentinels.handle(Event::PeerDisagrees { agreed, named });
+        actions.contains(&Action::DropPeer)
+    };
+    assert!(!is_dropped(), "the peer must get time to catch up");
+    sleep(TIME_TO_CATCH_UP).await;
+    assert!(is_dropped(), "a peer that stays behind must be dropped");
+}
+
+#[tokio::test(start_paused = true)]
+async fn p13_falling_back_to_a_dead_server_does_not_delay_following_recreated_sentinels() {
+    let sentinels = behind_one_address();
+    round(&sentinels, 1, 5);
+    // A stale sentinel answers first, and its master is gone too.
+    round(&sentinels, 2, 4);
+    sentinels.on_unavailable(&server(1));
+    assert!(sentinels.is_current(&server(2)));
+
+    round(&sentinels, 3, 0);
+    sentinels.on_unavailable(&server(2));
+    assert!(sentinels.is_current(&server(3)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_announcement_that_no_round_confirms_does_not_flood_the_sentinels() {
+    let sentinels = behind_one_address();
+    sentinels.handle(Event::Promotion { old: &server(1) });
+    let (end, mut rounds) = (Instant::now() + Duration::from_secs(60), 0);
+    while Instant::now() < end {
+        sleep(sentinels.round_pause().unwrap()).await;
+        rounds += 1;
+    }
+    assert!(rounds < 200, "{rounds} rounds in a minute are too many");
+}
+
 /// Returns whether DNS counts as slow after these lookups. Each row has the milliseconds that the
 /// names of the master and of two sentinels take.
 async fn has_slow_dns_after(rows: &[[u16; 3]]) -> bool {
