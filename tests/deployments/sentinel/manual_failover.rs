@@ -1,11 +1,14 @@
 //! Manual failovers with `SENTINEL FAILOVER`. The old master stays up and accepts writes for a
 //! second after its replica has been promoted.
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
-use testkit::{DEADLINE, MASTER, SentinelOptions, Sentinels, Server, eventually, until_released};
+use testkit::{
+    DEADLINE, MASTER, SentinelOptions, Sentinels, Server, cli_program, eventually, until_released,
+};
 use tokio::time::sleep;
 
 use crate::common::waiters::{each_kind, poll_pending, within};
@@ -229,4 +232,41 @@ async fn p13_delayed_requests_cause_no_errors_and_no_conflicts_with_own_locks() 
     let failures = join_all(lockers.iter().zip(held).map(work)).await.concat();
     assert!(failures.is_empty(), "{failures:#?}");
     assert_eq!(set.servers[0].get("commits").as_deref(), Some("4"));
+}
+
+/// Runs the guide's command for a manual failover, and returns whether it has succeeded.
+fn run_documented_failover(master: &Server, sentinel: &Server) -> bool {
+    let page = include_str!("../../../docs/maintenance.md");
+    let (_, rest) = page.split_once("```sh\n").unwrap();
+    let (script, _) = rest.split_once("```").unwrap();
+    let script = script
+        .replace("redis-cli", cli_program())
+        .replace("-h MASTER", &format!("-p {}", master.port))
+        .replace("-h SENTINEL -p 26379", &format!("-p {}", sentinel.port));
+    let output = Command::new("sh").args(["-c", &script]).output().unwrap();
+    println!("{output:?}");
+    output.status.success()
+}
+
+#[tokio::test]
+async fn the_documented_command_only_fails_over_if_the_sentinel_is_not_in_tilt_mode() {
+    let set = sentinels_without_timeouts();
+    let (master, stalled) = (&set.servers[0], &set.sentinels[0]);
+    if !master.can_pause_writes() {
+        return;
+    }
+    stalled.freeze();
+    // The stall has to exceed 2 s.
+    sleep(Duration::from_millis(2200)).await;
+    stalled.thaw();
+    eventually("the sentinel is in TILT mode", || {
+        stalled.info(&["INFO", "sentinel"], "sentinel_tilt") == Some("1".into())
+    })
+    .await;
+    assert!(!run_documented_failover(master, stalled));
+    let state: Vec<String> = stalled.command(&["SENTINEL", "MASTER", MASTER]);
+    assert!(!state.concat().contains("failover_in_progress"));
+
+    assert!(run_documented_failover(master, &set.sentinels[1]));
+    set.switched(0).await;
 }
