@@ -146,9 +146,9 @@ impl Locker {
     /// settings.
     ///
     /// A lock is held as long as a majority of the servers have its key. Locks keep working while
-    /// any minority of the servers is down, frozen or unreachable, and fencing tokens keep
-    /// increasing no matter which servers respond. If a server restarts without its data, the keys
-    /// of held locks are written back to it.
+    /// any minority of the servers is down, frozen or unreachable, and the [order of fencing
+    /// tokens](crate::guide::promises#p8-fencing) does not depend on which servers respond. If a
+    /// server restarts without its data, the keys of held locks are written back to it.
     ///
     /// Every operation sends a request to each server, and completes once a majority has replied. A
     /// single server is the better choice if your work can pause while that server is down, or if
@@ -160,6 +160,7 @@ impl Locker {
     ///
     /// # Limits
     ///
+    /// * Readers, writers and permits are not supported, and fail with [`Error::Invalid`].
     /// * A server that restarts without its data is missing each lock until that lock is next
     ///   renewed. If a second server is missing the same lock, there can be two holders. Use
     ///   [`Builder::restart_grace`] to prevent this. Failing over to a replica can also lose locks.
@@ -210,64 +211,35 @@ impl Locker {
     ///
     /// The locker asks the sentinels for the current master, and follows it across failovers.
     ///
-    /// `urls` lists the sentinels. [List each one individually](crate::guide::deployments#urls),
-    /// although only one needs to respond. Each URL contains the credentials for that sentinel, if
-    /// any, and starts with `rediss://` if the sentinel uses TLS. The default port is 26379.
+    /// `urls` lists the sentinels, at least one of which must respond whenever the locker [opens a
+    /// connection](crate::guide::failures#new-connections-cannot-be-opened). Each URL contains the
+    /// credentials for that sentinel, if any, and starts with `rediss://` if the sentinel uses TLS.
+    /// The default port is 26379.
     ///
     /// `master` is the name under which the sentinels monitor the master. If the master needs
     /// credentials, a database number, TLS or RESP2, pass a URL instead, with the name in place of
     /// the host: `rediss://user:password@mymaster/1?protocol=resp2`.
     ///
-    /// Each time the locker opens a connection, it queries all sentinels concurrently and uses the
-    /// reply with the highest epoch, so a stale sentinel cannot send it back to an old master. It
-    /// only uses a server that confirms it is a master.
-    ///
-    /// The watchdog subscribes to failover notifications on every sentinel. When a sentinel
-    /// announces a new master, the locker immediately closes its connections to the old one, even
-    /// if they still work. Waiters move to the new master, and every held lock is verified there.
-    ///
-    /// If no sentinel is reachable, the locker cannot open new connections. It keeps using the
-    /// existing ones, but only until they break or stall, after which [acquiring fails and leases
-    /// may be lost](crate::guide::failures#new-connections-cannot-be-opened).
-    ///
-    /// Sentinels that have been reinstalled from scratch start again with low epochs. A running
-    /// locker only follows them if more than half of its sentinels agree, and its current master is
-    /// either unreachable or no longer a master. [Behind one
-    /// address](crate::guide::deployments#sentinels-behind-one-address), it also waits until 5
-    /// seconds after the last failover.
-    ///
     /// # What happens during a failover
     ///
-    /// * A lock whose key was replicated to the new master stays held, provided that the failover
-    ///   is no longer than the [outage a holder can
-    ///   survive](crate::guide::choosing#choosing-a-ttl). How long a failover takes depends on your
-    ///   [Sentinel settings](crate::guide::production#server-settings).
-    /// * Redis replication is asynchronous, so a key that was set just before the old master failed
-    ///   may be missing on the new master. The guard reports the loss, as
-    ///   [`Removed`](crate::LostReason::Removed) or `Stolen`, as soon as the locker learns about
-    ///   the new master. Until then, there can be a second holder (see [promise
-    ///   P1](crate::guide::promises)). [Fencing tokens](crate::guide::fencing) keep increasing.
-    /// * An old master that is cut off can [keep granting and renewing
-    ///   locks](crate::guide::failures#the-old-master-keeps-renewing).
+    /// Calls are [held back](crate::guide::failures#calls-during-a-sentinel-failover), and then go to
+    /// the new master. A lock that was replicated stays held, provided that the failover is no longer
+    /// than the [outage a holder can survive](crate::guide::choosing#choosing-a-ttl).
     ///
-    /// [`Builder::wait_for_replicas`] prevents a second holder in the last two cases, under the
-    /// assumptions listed in its documentation.
+    /// **A failover can give a lock two holders** in two ways:
     ///
-    /// Sentinels announce a new master up to a second after promoting it, and anything written to
-    /// the old master in that time is lost. To avoid this, the locker holds back requests from the
-    /// moment a sentinel starts a failover until the switch is announced, for at most 2 s. Only
-    /// renewals and queries about holders are still sent. A commit or a release may be held back
-    /// for longer than [`command_timeout`](Builder::command_timeout), and if the lease expires
-    /// while its release is held back, `unlock` reports the lock as lost. With
-    /// [slow DNS](crate::guide::failures#dns-is-slow-or-down), renewals may be held back too.
+    /// * The promoted replica has missed the lock or its last renewal.
+    /// * A locker uses the old master, because a partition, a slow link, slow DNS or a frozen process
+    ///   keeps it from switching in time, or because stale or replaced sentinels mislead it.
     ///
-    /// This protection is best effort, because the locker can miss the sentinel's notification. You
-    /// should still [pause writes](crate::guide::maintenance#planned-maintenance) before a manual
-    /// failover. The failover can also undo a `renew` or `extend` call made between the promotion
-    /// and its announcement, and only the watchdog's automatic renewals repair this.
+    /// [`Builder::wait_for_replicas`] prevents both if the promoted replica is one that confirmed the
+    /// lease, which is only certain if you wait for all replicas.
     ///
-    /// The guide lists the [ACL rules](crate::guide::data#permissions) for the master and the
-    /// sentinels, and what happens if a permission is missing.
+    /// **Follow the [rules in the guide](crate::guide::deployments#sentinel)**, because breaking them
+    /// can also cause two holders: list every sentinel and grant the whole ACL rule, pause writes
+    /// before a manual failover, and stop every old sentinel before you start over with new ones. The
+    /// [risks of any deployment](crate::guide::production#when-there-can-be-two-holders) remain, so
+    /// protect your data with the [fencing token](crate::guide::fencing).
     ///
     /// # Cancel safety
     ///
@@ -313,12 +285,13 @@ impl Locker {
     /// Each lock is stored on the master that owns the hash slot of its key.
     ///
     /// A single seed URL is enough, but listing more allows the locker to start while one of those
-    /// servers is down. The locker discovers the rest of the cluster through the first seed that
-    /// responds. It connects to the other servers at the addresses that the cluster announces,
-    /// using the user name, password and TLS settings from the first URL.
+    /// servers is down. The locker discovers the rest of the cluster through the seeds that respond
+    /// first. It connects to the other servers at the addresses that the cluster announces, using the
+    /// user name, password and TLS settings from the first URL.
     ///
-    /// List only servers that belong to the same cluster. If the seeds disagree, the locker follows
-    /// the majority of the seeds *that reply*, which may be just one.
+    /// List only servers that belong to the same cluster. A single seed can be enough to [move the
+    /// locker to another cluster](crate::guide::deployments#cluster), and lockers on different
+    /// clusters do not exclude each other.
     ///
     /// # Resharding
     ///
@@ -334,12 +307,14 @@ impl Locker {
     /// When a master fails, a replica is promoted, and any writes that had not been replicated yet
     /// are lost. A failover can therefore lose a lock, and another process may acquire it before
     /// the old holder is notified with [`LostReason::Removed`](crate::LostReason::Removed) or
-    /// `Stolen`. Fencing tokens keep increasing. [`Builder::wait_for_replicas`] prevents a second
-    /// holder, under the assumptions listed in its documentation.
+    /// `Stolen`. An old master that is cut off can also [keep granting and renewing
+    /// locks](crate::guide::failures#the-old-master-keeps-renewing). [`Builder::wait_for_replicas`]
+    /// prevents a second holder, under the assumptions listed in its documentation. Fencing tokens
+    /// keep increasing [if the clients' clocks agree](crate::guide::promises#p8-fencing).
     ///
     /// A lock that was replicated survives the failover, provided that the election is no longer
     /// than the [outage a holder can survive](crate::guide::choosing#choosing-a-ttl). An election
-    /// usually takes twice `cluster-node-timeout`. A failed server only affects the locks stored on
+    /// takes up to twice `cluster-node-timeout`. A failed server only affects the locks stored on
     /// it, and with `cluster-require-full-coverage no`, the other servers keep working.
     ///
     /// # Limits
