@@ -245,7 +245,10 @@ impl LockGuard {
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
-    /// guard.unlock()?;
+    /// // Do the work here.
+    /// if let Err(error) = guard.unlock() {
+    ///     eprintln!("the work is done, but unlocking failed: {error}");
+    /// }
     /// # Ok::<(), redlease::Error>(())
     /// ```
     ///
