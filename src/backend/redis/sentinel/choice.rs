@@ -8,13 +8,20 @@
 //! * A sentinel names its master together with an *epoch*, which each failover raises. A lower epoch
 //!   than ours comes from a stale sentinel, or from recreated ones, which start again at zero. The
 //!   epoch is *unknown* if the user may not query it, and then counts as lower than any known one.
+//! * The *accepted epoch* belongs to the last reply that we accepted or fell back to, unless a pending
+//!   epoch has replaced it. "Higher" and "lower" compare with this one, unless a rule says otherwise.
+//! * The *pending epoch* is a lower one in which the sentinels now name our master, but which we have
+//!   not accepted yet. Our *latest epoch* is the pending one if there is one, or else the accepted one.
 //! * A *round* queries all listed addresses. Its *reply* is the answer with the highest epoch, or the
 //!   most common of those. A late answer with a higher epoch is another reply of the same round. A
-//!   reply has a *majority* if more than half of the listed addresses gave it.
+//!   reply has a *majority* if more than half of the listed addresses gave it. A round that only finds
+//!   a [`placeholder`](super::placeholder) has no reply.
 //! * If only one address is listed and there are several sentinels, we assume that it is *shared* by
 //!   them. Each round reaches just one of them, so every reply has a majority. A *peer* is a sentinel
 //!   behind that address that we stay connected to, and poll every second.
-//! * A listed address has *recovered* when it answers after a failure, or after we lost a peer.
+//! * A listed address has *recovered* when it answers after a failure, or after we lost a peer or
+//!   a subscription. If its answer suggests that we are out of date, we run a round that is called an
+//!   *epoch check* (E10). All other rounds are *ordinary*.
 //!
 //! # Invariants
 //!
@@ -24,12 +31,18 @@
 //!   have already accepted one from a round that began later, or if E10 says so. An epoch check
 //!   that only confirms our master and epoch overtakes no other round. While all sentinels are failing
 //!   or too slow for a round, a single answer also counts as a reply, if it raises a known epoch.
-//! * **E2** A reply in our epoch or a higher one is accepted. If it names another server, **we switch
-//!   immediately**. Two unknown epochs are equal, so without epochs, any reply can make us switch.
-//! * **E3** A lower epoch never replaces a working master, because an old master may still grant
-//!   locks. If a majority names *our* master in a lower epoch, we accept that epoch, so that E2
-//!   applies to the next failover. It then also applies to a stale sentinel whose epoch lies in
-//!   between, which is why E12 delays this for an epoch check.
+//! * **E2** A reply in the accepted epoch or a higher one is accepted. If it names another server, **we
+//!   switch immediately**. Two unknown epochs are equal, so without epochs, any reply can make us switch.
+//! * **E3** A reply below the accepted epoch never replaces a working master, because an old master may
+//!   still grant locks. However, **the accepted epoch can go down**: if a majority names *our* master in
+//!   a lower epoch, we accept that epoch, so that E2 applies to the next failover. E2 then also applies
+//!   to a stale sentinel whose epoch lies in between.
+//! * **E12** To limit that risk, an epoch check only makes the lower epoch pending, unless our master is
+//!   blocked (E7, E8). Accepting a reply discards the pending epoch. It becomes the accepted one when
+//!   there is evidence of a failover:
+//!   * Our master becomes blocked.
+//!   * A majority names another server above the pending epoch, and the address is not shared. E2 then
+//!     applies to that same reply.
 //! * **E4** If a majority names *another* server in a lower epoch, it is our *fallback* until the next
 //!   reply. **We switch if connecting to our master fails** in that time.
 //!
@@ -46,8 +59,8 @@
 //!   connections. That news may be outdated, so the reply of a round that began afterwards lifts the
 //!   block. Behind a shared address with known epochs, [`TIME_TO_CONFIRM`] must also have passed,
 //!   unless a reply has a higher epoch.
-//! * **E8** A peer that moves from our master to another one in a higher epoch also blocks it. For
-//!   [`REPORT_LIFETIME`] after each such report, no reply below that epoch lifts the block.
+//! * **E8** A peer that moves from our master to another one above our latest epoch also blocks it.
+//!   For [`REPORT_LIFETIME`] after each such report, no reply below that epoch lifts the block.
 //! * **E9** The start of a failover holds requests back until we switch, but for at most
 //!   [`MAX_FAILOVER`].
 //!
@@ -57,17 +70,33 @@
 //!   follows each new subscription to a listed address. We start further rounds for E6 to E8, and
 //!   when we may be out of date:
 //!   * We cannot find a peer with our master.
-//!   * No peer is in our epoch, and a recovered address names our master in another one, or another
-//!     server in a higher one. This round is an *epoch check*. Behind a shared address, that answer and
-//!     the check's reply are ignored if they name another server or would raise our accepted epoch.
+//!   * No peer is in our latest epoch, and a recovered address names our master in another epoch, or
+//!     another server above the latest. This round is the epoch check. Behind a shared address, that
+//!     answer and the check's reply are ignored if they name another server or have a higher epoch.
 //! * **E11** Once all sentinels agree and the other servers are demoted, a locker that keeps trying
 //!   to connect uses their master after at most [`TIME_TO_CATCH_UP`] and [`ROUNDS_FOR_MAJORITY`]
 //!   further attempts.
-//! * **E12** If an epoch check would lower our epoch while our master is usable, that epoch is only
-//!   *pending*, because lowering ours could let a stale sentinel win. It becomes our epoch when there
-//!   is evidence of a failover: our master is blocked, or a majority names another server above that
-//!   epoch and the address is not shared. Accepting a reply discards it. E8 and E10 already treat it
-//!   as our epoch.
+//!
+//! # Example: recreated sentinels
+//!
+//! Three sentinels are listed. Two are recreated, while the third is cut off and still names an earlier
+//! master, Z, in epoch 4.
+//!
+//! | step | event                                         | master     | accepted | pending | rule    |
+//! |------|-----------------------------------------------|------------|----------|---------|---------|
+//! | 1    | Two sentinels name A in epoch 5.              | A          | 5        |         |         |
+//! | 2    | They are recreated. A check finds A in 0.     | A          | 5        | 0       | E12     |
+//! | 3    | The third is back, so a reply names Z in 4.   | A          | 5        | 0       | E3      |
+//! | 4    | It is stopped. The others announce a switch.  | A, blocked | 0        |         | E7, E12 |
+//! | 5    | They name B in epoch 1.                       | B          | 1        |         | E2      |
+//!
+//! Small changes to this history have other outcomes:
+//!
+//! * If we miss the announcement, step 5 still switches to B, because it has a majority (E12).
+//! * Without the check in step 2, epoch 1 is lower than the accepted 5. Step 5 lifts the block (E7), and
+//!   B is only the fallback, so we stay on A until connecting to it fails (E4).
+//! * If the round in step 2 is ordinary, we accept epoch 0 (E3), and step 3 switches to Z (E2).
+//! * If the third sentinel is not stopped, its answer is the reply in step 5, so we switch to Z (E2).
 
 use std::mem;
 use std::sync::Arc;

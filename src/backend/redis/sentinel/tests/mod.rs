@@ -1,5 +1,6 @@
 //! Tests how rounds and announcements change the known master, and how long finding it takes.
 
+mod example;
 mod history;
 mod invariants;
 mod steps;
