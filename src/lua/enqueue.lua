@@ -8,7 +8,7 @@
 -- A waiter that inherits a place (see `InheritedPlace`) adds three more, which are otherwise missing
 -- or empty: its head start in us, its predecessor's value, and the values that it stays behind, one
 -- per line (shared locks only).
--- Returns one of the following, whose constants are defined in waiting.lua:
+-- Returns one of the following, whose constants are defined in heartbeat.lua:
 --   {GRANTED_NOW, first fencing token}
 --   {GRANTED_EARLIER, first fencing token} if the lock was granted since the last heartbeat
 --   {BAD_COUNTER, 0}

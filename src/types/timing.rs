@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// After its last heartbeat, a waiter is considered alive for its lock's TTL, clamped to this
 /// range. The queue's keys must not expire before that (G5). See `QUEUE_TTL` in
-/// `lua/include/waiting.lua`.
+/// `lua/include/heartbeat.lua`.
 pub(crate) const MAX_WAITER_TTL: Duration = Duration::from_secs(3);
 pub(crate) const MIN_WAITER_TTL: Duration = Duration::from_millis(500);
 /// This allows a waiter to miss two heartbeats and still be considered alive.
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn the_queue_in_redis_outlives_each_waiter() {
-        let mut lines = include_str!("../lua/include/waiting.lua").lines();
+        let mut lines = include_str!("../lua/include/heartbeat.lua").lines();
         let millis = lines.find_map(|line| line.strip_prefix("local QUEUE_TTL = "));
         let millis = millis.unwrap().trim_matches('\'').parse().unwrap();
         assert!(Duration::from_millis(millis) > MAX_WAITER_TTL);

@@ -70,6 +70,7 @@ const CALLS: &[(&str, &[Key], &str)] = &[
     ),
     ("shared_force_release", SHARED, ""),
     ("shared_force_release_owner", SHARED, "- ann"),
+    ("shared_heartbeats", SHARED, "$f - - $v $r"),
     ("shared_holder", SHARED, "$v"),
     ("shared_keep", SHARED, "$v - - - $f 9000 1"),
     ("shared_leave", SHARED, "$v"),
@@ -103,6 +104,7 @@ fn expand(arguments: &'static str, value: &'static str) -> Vec<&'static str> {
     let expand = |word| match word {
         "$v" => value,
         "$f" => FLOOR,
+        "$r" => "3000 9000 1 1 1 4 redlease:c",
         "-" => "",
         _ => word,
     };

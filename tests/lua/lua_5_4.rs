@@ -99,9 +99,14 @@ fn the_mutex_scripts_reply_the_same_if_scores_and_the_time_are_numbers() {
 #[test]
 fn the_shared_scripts_reply_the_same_if_scores_and_the_time_are_numbers() {
     let (ours, later) = ("permit:v", "8000000000000000");
+    let record = &format!("3000 {TTL} 1 1 3 4 {CHANNEL}");
     let calls = shared_scripts::calls(ours).into_iter().chain([
         ("holder", vec![ours]),
         ("watch", vec![]),
+        (
+            "heartbeats",
+            vec![FLOOR, "", "", ours, record, "permit:w", record],
+        ),
         (
             "enqueue",
             vec![

@@ -1,11 +1,7 @@
---#include places digits
+--#include heartbeat places digits
 -- Functions for joining the queue and waiting in it.
 -- ARGV as in enqueue.lua
 
-local WAITING, GRANTED_NOW, GRANTED_EARLIER, BAD_COUNTER, WEIGHT_LOST = 0, 1, 2, 3, 4
--- How long the queue is kept without a heartbeat, in ms. This is longer than any waiter stays
--- alive.
-local QUEUE_TTL = '10000'
 local value = ARGV[1]
 local micros = server_time()
 local now = math.floor(micros / 1000)

@@ -48,6 +48,7 @@ scripts! {
     SharedEnqueue = "shared_enqueue",
     SharedForceRelease = "shared_force_release",
     SharedForceReleaseOwner = "shared_force_release_owner",
+    SharedHeartbeats = "shared_heartbeats",
     SharedHolder = "shared_holder",
     SharedKeep = "shared_keep",
     SharedLeave = "shared_leave",

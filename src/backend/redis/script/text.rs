@@ -22,10 +22,10 @@ const FILES: &[(&str, &str)] = &files! {
         acquire acquire_all acquire_member adopt batch check check_many commit count_visit enqueue
         force_release force_release_owner holder identity keep kind leave probe raise raise_all
         release renew renew_many restore retire shared_acquire shared_check shared_downgrade
-        shared_enqueue shared_holder shared_renew shared_watch unwatch watch;
+        shared_enqueue shared_heartbeats shared_holder shared_renew shared_watch unwatch watch;
     "include/":
         at_least clock_ahead count counter digits dry_write early_release expire_earlier fence
-        fence_owner find grant holder_value holders letting_in no_field number owned places queue
+        fence_owner find grant heartbeat holder_value holders letting_in no_field number owned places queue
         record shared_catch_up shared_dry_write shared_early_release shared_family shared_find
         shared_holders shared_lease shared_owned shared_queue shared_record shared_weight take
         up_to_date waiters waiting wake_first weight writable;

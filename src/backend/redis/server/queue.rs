@@ -8,11 +8,13 @@ use redis::Value;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
+use crate::backend::redis::connection::heartbeats::{GroupSender, Heartbeat};
 use crate::backend::redis::router::ConnectionChoice;
-use crate::backend::redis::script::{self, Argument};
+use crate::backend::redis::script::{self, Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
-use crate::backend::redis::server::reply::{holder_uuid, remaining};
+use crate::backend::redis::server::in_doubt::InDoubtRequest;
+use crate::backend::redis::server::reply::{Reply, holder_uuid, remaining};
 use crate::backend::{Claim, Fences, HeartbeatReply, InheritedPlace, PushSupport, QueuePosition};
 use crate::error::Fault;
 use crate::types::kind::{Demand, Kind};
@@ -38,7 +40,22 @@ impl Server {
         let family = script::family(claim.kind);
         let keys = &claim.key.shared()[..family.keys];
         let choice = ConnectionChoice::Own;
-        let connection = self.router.get(keys[0], choice, deadline).await?;
+        let mut connection = self.router.get(keys[0], choice, deadline).await?;
+        let mut request = self.in_doubt.begin(slice::from_ref(claim));
+        let heartbeat = Heartbeat::begin(&connection, claim);
+        if let Some(heartbeat) = &heartbeat
+            && heartbeat.is_crowded
+            && claim.has_waited()
+        {
+            let grouped = self.enqueue_in_group(heartbeat, connection, &mut request, deadline);
+            if let Some(reply) = grouped.await? {
+                return self
+                    .finish_heartbeat(&reply, request, fences, timeout, deadline)
+                    .await;
+            }
+            // The master may have changed in the meantime.
+            connection = self.router.get(keys[0], choice, deadline).await?;
+        }
         let mut arguments = self.heartbeat_arguments(claim, fences);
         let behind = place.map_or_else(String::new, |place| place.behind.join("\n"));
         let takes_data_age = matches!(claim.kind, Kind::Reader | Kind::Writer);
@@ -58,11 +75,58 @@ impl Server {
             takes_data_age,
             ..ScriptCall::new(family.enqueue, keys, &arguments)
         };
-        let mut request = self.in_doubt.begin(slice::from_ref(claim));
         let reply = self
             .send_acquire_on(connection, &mut request, call, deadline)
             .await?;
-        let connection = &reply.connection;
+        self.finish_heartbeat(&reply, request, fences, timeout, deadline)
+            .await
+    }
+
+    /// Sends a heartbeat as part of a group. Returns `None` if it has to be sent on its own (H2).
+    async fn enqueue_in_group(
+        &self,
+        heartbeat: &Heartbeat,
+        connection: Arc<Connection>,
+        request: &mut InDoubtRequest<'_>,
+        deadline: Instant,
+    ) -> Result<Option<Reply>, Fault> {
+        let claim = &request.claims[0];
+        self.ensure_may_send(Script::SharedHeartbeats, &connection)?;
+        let data_age = match claim.kind {
+            Kind::Reader => Some(connection.data_age(deadline).await?),
+            _ => None,
+        };
+        let router = self.router.clone();
+        let sender = GroupSender {
+            scripts: Arc::clone(&self.scripts),
+            clock: self.clock.clone(),
+            data_age,
+            is_failing_over: Box::new(move || router.failover_time_left().is_some()),
+        };
+        request.on_send(&connection);
+        let Some((value, sent)) = heartbeat.send_in_group(claim, sender, deadline).await? else {
+            request.on_refusal();
+            return Ok(None);
+        };
+        Ok(Some(Reply {
+            connection,
+            sent,
+            extra_time: Duration::ZERO,
+            is_patient: false,
+            value,
+        }))
+    }
+
+    /// Parses the reply to a heartbeat, and waits for the replicas if it grants the lock (P14).
+    async fn finish_heartbeat(
+        &self,
+        reply: &Reply,
+        request: InDoubtRequest<'_>,
+        fences: Fences,
+        timeout: Duration,
+        deadline: Instant,
+    ) -> Result<HeartbeatReply, Fault> {
+        let (claim, connection) = (&request.claims[0], &reply.connection);
         let outcome = match reply.items() {
             [
                 Value::Int(granted @ (GRANTED_NOW | GRANTED_EARLIER)),

@@ -50,6 +50,7 @@ impl Server {
             | Script::AcquireMember
             | Script::Adopt
             | Script::SharedAcquire
+            | Script::SharedHeartbeats
             | Script::SharedAdopt => true,
             // In a quorum, the queue only nominates a waiter (T1). It has to stay on the same
             // server, because that is where other processes expect it.

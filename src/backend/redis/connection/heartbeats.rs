@@ -1,0 +1,279 @@
+//! Combines the heartbeats of a crowd of waiters for one shared lock into *heartbeat groups*.
+//!
+//! Every waiting reader sends its own heartbeats, and so do many waiters for permits. Sent one by one,
+//! they can keep the server too busy for any other lock. Each waiter still decides when to send a
+//! heartbeat, so the rules of the queue (G1 to G6) do not change.
+//!
+//! # Invariants
+//!
+//! - **H1** Grouping starts when [`BUSY_THRESHOLD`] other heartbeats for the lock are in flight, and
+//!   ends when none has arrived since the last group. A heartbeat waits for at most [`MAX_DELAY`].
+//! - **H2** A group never adds a waiter to the queue. A member either gets the reply that its own
+//!   script would have given, or falls back to that script.
+//! - **H3** A group is sent once. A member that is cancelled or times out before then is left out, so
+//!   its heartbeat never follows its release on this connection (P10).
+//! - **H4** A group can grant the lock, so it is not sent during a failover or on a broken connection.
+//!   `restart_grace` only has to be checked before joining, because a connection's grace period never
+//!   starts again (P15).
+//! - **H5** Each member has its own deadline, and no member depends on another being polled.
+
+use std::collections::HashMap;
+use std::iter;
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use redis::{Cmd, Value};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+
+use crate::backend::redis::connection::Connection;
+use crate::backend::redis::connection::failure::Failure;
+use crate::backend::redis::connection::transport::{Request, reply_to};
+use crate::backend::redis::script::{Argument, Script, Scripts};
+use crate::backend::{Claim, Fences};
+use crate::error::Fault;
+use crate::types::kind::{Demand, Kind};
+use crate::types::options::whole_millis;
+use crate::util::clock::{Clock, Moment};
+use crate::util::panic::catch_panic;
+
+const BUSY_THRESHOLD: usize = 8;
+/// The maximum number of members in a group. The server is blocked while it runs one.
+const MAX_MEMBERS: usize = 256;
+/// The longest wait for the reply to the previous group. On a slow link, waiting for a whole round trip
+/// would leave too little of a short lease.
+const MAX_DELAY: Duration = Duration::from_millis(20);
+/// Stands for the common reply of `shared_heartbeats.lua`.
+const BEHIND: Value = Value::Int(0);
+
+/// A lock's key, and whether it is a semaphore. The script only checks the kind of one member.
+type LockId = (Arc<str>, bool);
+/// A member's reply and when its group was sent, or `None` if it has to send its own heartbeat.
+type MemberReply = Result<Option<(Value, Moment)>, Fault>;
+
+/// The heartbeats that are in flight on one connection.
+#[derive(Default)]
+pub(super) struct Heartbeats {
+    crowds: Mutex<HashMap<LockId, Crowd>>,
+    /// While this is not set, the next group includes the script's source.
+    is_script_sent: AtomicBool,
+}
+
+/// The heartbeats for one lock.
+#[derive(Default)]
+struct Crowd {
+    in_flight: usize,
+    /// The members of the next groups. This is `Some` while a task is sending groups.
+    collected: Option<Vec<Member>>,
+}
+
+struct Member {
+    claim: Arc<Claim>,
+    demand: Demand,
+    deadline: Instant,
+    reply: oneshot::Sender<MemberReply>,
+}
+
+/// What it takes to send a lock's groups. This is the same for all of their members.
+pub(crate) struct GroupSender {
+    pub(crate) scripts: Arc<Scripts>,
+    pub(crate) clock: Clock,
+    /// `None` for permits.
+    pub(crate) data_age: Option<[u64; 2]>,
+    pub(crate) is_failing_over: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+/// Counts a heartbeat as in flight until it is dropped.
+pub(crate) struct Heartbeat {
+    connection: Arc<Connection>,
+    lock: LockId,
+    demand: Demand,
+    /// Whether there are enough other heartbeats for this one to join a group (H1).
+    pub(crate) is_crowded: bool,
+}
+
+impl Heartbeat {
+    /// Returns `None` for a mutex or a writer, which only have one contender in each process (K2).
+    pub(crate) fn begin(connection: &Arc<Connection>, claim: &Claim) -> Option<Self> {
+        let demand = claim.kind.demand().filter(|_| claim.kind != Kind::Writer)?;
+        let lock = (Arc::clone(claim.key.name()), claim.kind.is_permits());
+        let is_crowded = connection.heartbeats.update(&lock, |crowd| {
+            crowd.in_flight += 1;
+            crowd.in_flight > BUSY_THRESHOLD || crowd.collected.is_some()
+        });
+        Some(Self {
+            connection: Arc::clone(connection),
+            lock,
+            demand,
+            is_crowded,
+        })
+    }
+
+    /// Joins the next group, and waits for its reply.
+    pub(crate) async fn send_in_group(
+        &self,
+        claim: &Arc<Claim>,
+        sender: GroupSender,
+        deadline: Instant,
+    ) -> MemberReply {
+        let (connection, health) = (&self.connection, &self.connection.health);
+        let before = health.snapshot();
+        let (joined, deadline) = (Instant::now(), before.extend_deadline(deadline));
+        let (reply, receiver) = oneshot::channel();
+        let member = Member {
+            claim: Arc::clone(claim),
+            demand: self.demand,
+            deadline,
+            reply,
+        };
+        let needs_task = connection.heartbeats.update(&self.lock, |crowd| {
+            let needs_task = crowd.collected.is_none();
+            crowd.collected.get_or_insert_default().push(member);
+            needs_task
+        });
+        if needs_task {
+            let task = sender.run(Arc::clone(connection), self.lock.clone());
+            connection.transport.spawn_for_any_worker(task);
+        }
+        tokio::select! {
+            biased;
+            reply = receiver => reply.unwrap_or(Ok(None)),
+            () = health.timed_out(joined, deadline) => Err(health.give_up(before)),
+        }
+    }
+}
+
+impl Drop for Heartbeat {
+    fn drop(&mut self) {
+        // This also waits for a group that another thread is submitting (H3).
+        let heartbeats = &self.connection.heartbeats;
+        heartbeats.update(&self.lock, |crowd| crowd.in_flight -= 1);
+    }
+}
+
+impl Heartbeats {
+    /// Calls `change` on a lock's entry, and removes the entry if it is no longer needed.
+    fn update<T>(&self, lock: &LockId, change: impl FnOnce(&mut Crowd) -> T) -> T {
+        let mut crowds = self.crowds.lock();
+        let crowd = crowds.entry(lock.clone()).or_default();
+        let result = change(crowd);
+        if crowd.in_flight == 0 && crowd.collected.is_none() {
+            crowds.remove(lock);
+        }
+        result
+    }
+}
+
+struct Group {
+    members: Vec<Member>,
+    sent: Moment,
+    /// `None` if the group must not be sent (H4).
+    request: Option<Request>,
+}
+
+impl GroupSender {
+    /// Sends what has been collected after each reply or [`MAX_DELAY`], until that is nothing.
+    async fn run(self, connection: Arc<Connection>, lock: LockId) {
+        loop {
+            let may_send = !(self.is_failing_over)() && !connection.is_broken();
+            let groups = connection.heartbeats.update(&lock, |crowd| {
+                crowd.collected.take_if(|members| members.is_empty());
+                let members = mem::take(crowd.collected.as_mut()?).into_iter();
+                let mut members = members
+                    .filter(|member| !member.reply.is_closed())
+                    .peekable();
+                let next_group = || {
+                    members.peek()?;
+                    let members = Vec::from_iter(members.by_ref().take(MAX_MEMBERS));
+                    // Leases count from this stamp, so it is taken before sending (G2, P3).
+                    let sent = self.clock.now();
+                    let command = may_send.then(|| self.command(&connection, &members, sent));
+                    let request = command.map(|command| connection.transport.submit(command));
+                    Some(Group {
+                        members,
+                        sent,
+                        request,
+                    })
+                };
+                Some(Vec::from_iter(iter::from_fn(next_group)))
+            });
+            let Some(groups) = groups else { return };
+            let deliveries = groups
+                .into_iter()
+                .map(|group| group.deliver(Arc::clone(&connection)));
+            let _ = timeout(MAX_DELAY, tokio::spawn(join_all(deliveries))).await;
+        }
+    }
+
+    fn command(&self, connection: &Connection, members: &[Member], sent: Moment) -> Cmd {
+        let (stamp, channel) = (sent.nanos(), &connection.channel);
+        let record = |Member { claim, demand, .. }: &Member| {
+            let (life, ttl) = (whole_millis(claim.waiter_ttl()), claim.ttl_millis());
+            let Demand { weight, limit } = demand;
+            // These kinds of lock are never handed over, so they need one fencing token.
+            format!("{life} {ttl} 1 {stamp} {weight} {limit} {channel}")
+        };
+        let records: Vec<_> = members.iter().map(record).collect();
+        let mut arguments = vec![Argument::Number(Fences::floor(1).first)];
+        arguments.extend(match self.data_age {
+            Some(age) => age.map(Argument::Number),
+            None => [Argument::Text(""); 2],
+        });
+        for (member, record) in members.iter().zip(&records) {
+            arguments.extend([Argument::Text(&member.claim.value), Argument::Text(record)]);
+        }
+        let keys = members[0].claim.key.shared();
+        let script = self.scripts.get(Script::SharedHeartbeats);
+        let is_script_sent = &connection.heartbeats.is_script_sent;
+        if is_script_sent.swap(true, Ordering::Relaxed) {
+            script.evalsha(&keys, &arguments, channel)
+        } else {
+            script.eval(&keys, &arguments, channel)
+        }
+    }
+}
+
+impl Group {
+    /// Gives each member its part of the reply.
+    async fn deliver(mut self, connection: Arc<Connection>) {
+        let items = self.reply(&connection).await;
+        for (index, member) in self.members.into_iter().enumerate() {
+            let reply = items.as_ref().map(|items| match items.get(index + 1)? {
+                Value::Nil => None,
+                own if *own == BEHIND => Some((items[0].clone(), self.sent)),
+                own => Some((own.clone(), self.sent)),
+            });
+            // The waker may run user code, which can panic.
+            catch_panic(|| member.reply.send(reply.map_err(Fault::clone)));
+        }
+    }
+
+    /// Waits for the items of the reply. There are none if every member has to fall back (H2).
+    async fn reply(&mut self, connection: &Connection) -> Result<Vec<Value>, Fault> {
+        let Some(request) = self.request.take() else {
+            return Ok(Vec::new());
+        };
+        let deadlines = self.members.iter().map(|member| member.deadline);
+        let before = connection.health.snapshot();
+        let deadline = before.extend_deadline(deadlines.fold(Instant::now(), Instant::max));
+        match connection
+            .health
+            .reply(reply_to(request), before, deadline)
+            .await
+        {
+            Ok(Value::Array(items)) if items.len() == self.members.len() + 1 => Ok(items),
+            Err(Failure::Fault(fault)) if !fault.is_error_reply() => Err(fault),
+            Err(Failure::NoScript(_)) => {
+                let is_script_sent = &connection.heartbeats.is_script_sent;
+                is_script_sent.store(false, Ordering::Relaxed);
+                Ok(Vec::new())
+            }
+            // The members' own calls follow redirections, log in again and explain errors.
+            _ => Ok(Vec::new()),
+        }
+    }
+}
