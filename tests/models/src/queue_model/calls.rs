@@ -99,6 +99,43 @@ impl Call<'_> {
         }
     }
 
+    /// Runs a heartbeat group, whose members all want the same kind of lock. A member without a reply
+    /// has to call `enqueue`.
+    pub(crate) fn heartbeats(&mut self, members: &[(Name, Demand)]) -> Vec<Option<Reply>> {
+        self.drop_expired_holders();
+        if !self.server.matches_kind(members[0].1) {
+            return vec![None; members.len()];
+        }
+        let mut refreshed = Vec::new();
+        for place in &mut self.server.queue {
+            if members.iter().any(|(value, _)| *value == place.value) {
+                (place.remaining, place.stamp) = (self.life, 0);
+                refreshed.push(place.value);
+            }
+        }
+        if !refreshed.is_empty() {
+            self.pass_on(None);
+        }
+        let remaining = self.server.earliest_expiry();
+        let reply = |&(value, demand): &(Name, Demand)| {
+            if let Some(at) = self.server.queue.iter().position(|p| p.value == value) {
+                let is_first = at == 0;
+                return Some(Reply::Waiting {
+                    is_first,
+                    remaining,
+                });
+            }
+            self.position(value)?;
+            self.extend(value);
+            let token = self.token_for_holder(value, demand);
+            Some(match refreshed.contains(&value) {
+                true => Reply::Granted(token),
+                false => Reply::AlreadyGranted(token),
+            })
+        };
+        members.iter().map(reply).collect()
+    }
+
     /// Only an exclusive holder, meaning a mutex holder or a writer, can keep its lock.
     pub(crate) fn keep(&mut self, value: Name, demand: Demand) -> Reply {
         let Some(&holder) = self.server.holder(value).filter(|h| h.remaining > 0) else {
@@ -127,7 +164,8 @@ impl Call<'_> {
             Fault::LeaveSkipsGrants => held || !was_waiting,
             _ => true,
         };
-        if passes_on {
+        // While a mutex has another holder, dead waiters stay in its queue.
+        if passes_on && !self.server.holders.iter().any(|h| h.demand.is_mutex()) {
             self.pass_on(None);
         }
         Reply::Done(held)

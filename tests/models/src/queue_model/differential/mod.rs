@@ -38,6 +38,8 @@ const CHANNEL: &str = "redlease:tie";
 enum Step {
     Acquire(Name),
     Enqueue(Name, Option<Inheritance>),
+    /// A heartbeat group. Each value has a bit that says whether it is a [member](Run::members).
+    Heartbeats(u8),
     Renew(Name),
     Release(Name),
     Leave(Name),
@@ -60,6 +62,19 @@ struct Run {
     ttl: Tick,
     life: Tick,
     steps: Vec<Step>,
+}
+
+impl Run {
+    /// Returns the values in `bits` that the crate could send in one heartbeat group.
+    fn members(&self, bits: u8) -> Vec<(Name, Demand)> {
+        let mut members = Vec::from_iter((0..).zip(self.demands.iter().copied()));
+        members.retain(|(name, demand)| {
+            bits & (1 << name) != 0 && ![Demand::MUTEX, Demand::WRITER].contains(demand)
+        });
+        let kind = members.first().map(|(_, demand)| demand.kind);
+        members.retain(|(_, demand)| Some(demand.kind) == kind);
+        members
+    }
 }
 
 /// Generates the demands of the waiters for one shared lock.
@@ -85,6 +100,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => name().prop_map(Step::Acquire),
         8 => name().prop_map(|name| Step::Enqueue(name, None)),
         4 => (name(), inheritance).prop_map(|(name, it)| Step::Enqueue(name, Some(it))),
+        5 => (1..32_u8).prop_map(Step::Heartbeats),
         2 => name().prop_map(Step::Renew),
         4 => name().prop_map(Step::Release),
         2 => name().prop_map(Step::Leave),
@@ -138,7 +154,7 @@ impl Model {
         }
     }
 
-    fn apply(&mut self, step: Step) -> (Option<Reply>, Vec<Message>) {
+    fn apply(&mut self, step: Step) -> (Vec<Option<Reply>>, Vec<Message>) {
         let mut call = Call {
             server: &mut self.server,
             fault: Fault::None,
@@ -153,6 +169,14 @@ impl Model {
                 self.quiet = 0;
                 call.enqueue(name, demand(name), 0, inheritance)
             }
+            Step::Heartbeats(bits) => {
+                let replies = call.heartbeats(&self.run.members(bits));
+                let was_queued = |reply| !matches!(reply, &Reply::AlreadyGranted(_));
+                if replies.iter().flatten().any(was_queued) {
+                    self.quiet = 0;
+                }
+                return (replies, call.messages);
+            }
             Step::Renew(name) => call.renew(name, demand(name)),
             Step::Release(name) => call.release(name, demand(name)),
             Step::Leave(name) => call.leave(name),
@@ -164,7 +188,7 @@ impl Model {
             Step::ForceRelease => call.force_release(),
             Step::Delete => {
                 self.server.clear_holders();
-                return (None, Vec::new());
+                return (vec![None], Vec::new());
             }
             Step::Tick => {
                 self.quiet += 1;
@@ -172,10 +196,10 @@ impl Model {
                 if self.quiet >= QUEUE_TTL {
                     self.server.clear_queue();
                 }
-                return (None, Vec::new());
+                return (vec![None], Vec::new());
             }
         };
-        (Some(reply), call.messages)
+        (vec![Some(reply)], call.messages)
     }
 
     fn state(&self) -> State {
@@ -209,6 +233,7 @@ fn is_allowed(step: Step, model: &Model) -> bool {
             let can_follow = |ahead| !demand(name).is_mutex() && model.server.is_live_waiter(ahead);
             predecessor != name && behind.is_none_or(can_follow)
         }
+        Step::Heartbeats(bits) => !model.run.members(bits).is_empty(),
         Step::Downgrade(name) => demand(name) == Demand::WRITER,
         Step::Keep(name) => {
             let holder = model.server.holder(name);
