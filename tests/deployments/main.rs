@@ -16,6 +16,7 @@ mod acl;
 mod addresses;
 mod cluster;
 mod connections;
+mod crowds;
 mod kubernetes;
 mod one_address;
 mod quorum;

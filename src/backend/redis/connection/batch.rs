@@ -373,37 +373,15 @@ pub(crate) fn keys_by_type<'a, const KINDS: usize>(
 mod tests {
     use std::task::{Context, Waker};
 
-    use redis::aio::MultiplexedConnection;
-    use redis::{AsyncConnectionConfig, ProtocolVersion, RedisConnectionInfo};
     use tokio::io::AsyncReadExt;
     use tokio::time::timeout;
-    use tokio_util::task::AbortOnDropHandle;
 
     use super::*;
-    use crate::backend::redis::connection::Connection;
-    use crate::backend::redis::connection::dial::Dialled;
+    use crate::backend::redis::connection::tests::connection;
     use crate::types::kind::Kind;
     use crate::types::options::COUNTER_TTL;
 
     const LIMIT: Duration = Duration::from_secs(20);
-
-    /// Returns a connection, and a stream for reading what it writes.
-    async fn connection() -> (Connection, tokio::io::DuplexStream) {
-        let (ours, theirs) = tokio::io::duplex(64 * 1024);
-        let settings = RedisConnectionInfo::default()
-            .set_protocol(ProtocolVersion::RESP2)
-            .set_skip_set_lib_name();
-        let config = AsyncConnectionConfig::new();
-        let opened = MultiplexedConnection::new_with_config(&settings, ours, config);
-        let (stream, driver) = opened.await.unwrap();
-        let driver = AbortOnDropHandle::new(tokio::spawn(driver));
-        let dialled = Dialled {
-            stream,
-            driver: Some(driver),
-        };
-        let connection = Connection::new(dialled, Arc::default(), String::new(), false);
-        (connection, theirs)
-    }
 
     #[tokio::test]
     async fn p10_batched_releases_then_acquires_are_written_before_a_later_request() {

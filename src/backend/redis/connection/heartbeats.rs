@@ -277,3 +277,107 @@ impl Group {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use futures_util::future::{BoxFuture, join};
+    use tokio::io::{AsyncReadExt, DuplexStream};
+
+    use super::*;
+    use crate::backend::redis::connection::tests::connection;
+    use crate::types::key::Key;
+    use crate::types::options::COUNTER_TTL;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// A connection to a server that never replies.
+    struct Fixture {
+        connection: Arc<Connection>,
+        stream: DuplexStream,
+        is_failing_over: Arc<AtomicBool>,
+    }
+
+    impl Fixture {
+        async fn new() -> Self {
+            let (connection, stream) = connection().await;
+            Self {
+                connection: Arc::new(connection),
+                stream,
+                is_failing_over: Arc::default(),
+            }
+        }
+
+        /// Adds a member to the next group, which is sent when the test yields.
+        fn join(&self, value: &str, limit: Duration) -> BoxFuture<'static, MemberReply> {
+            let key = Arc::new(Key::new("", "k".to_owned()));
+            let claim = Arc::new(Claim::new(key, value.into(), Kind::Reader, SECOND));
+            let heartbeat = Heartbeat::begin(&self.connection, &claim).unwrap();
+            let is_failing_over = Arc::clone(&self.is_failing_over);
+            let sender = GroupSender {
+                scripts: Arc::new(Scripts::new(COUNTER_TTL)),
+                clock: Clock::paused_or_system(),
+                data_age: None,
+                is_failing_over: Box::new(move || is_failing_over.load(Ordering::Relaxed)),
+            };
+            let deadline = Instant::now() + limit;
+            let mut call =
+                async move { heartbeat.send_in_group(&claim, sender, deadline).await }.boxed();
+            assert!((&mut call).now_or_never().is_none());
+            call
+        }
+
+        /// Returns what is written within `time`.
+        async fn written(&mut self, time: Duration) -> String {
+            let mut bytes = Vec::new();
+            let _ = timeout(time, self.stream.read_to_end(&mut bytes)).await;
+            String::from_utf8(bytes).unwrap()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn p13_each_member_times_out_at_its_own_deadline() {
+        let (f, start) = (Fixture::new().await, Instant::now());
+        let time_to_fail = |limit| {
+            f.join("ann", limit)
+                .map(|reply| reply.map_err(|_| start.elapsed()))
+        };
+        let (long, short) = join(time_to_fail(5 * SECOND), time_to_fail(SECOND / 10)).await;
+        assert_eq!((long, short), (Err(5 * SECOND), Err(SECOND / 10)));
+        assert!(f.connection.heartbeats.crowds.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn p10_a_cancelled_member_is_left_out_and_an_unpolled_one_is_sent_once() {
+        let mut f = Fixture::new().await;
+        drop(f.join("reader:cancelled", SECOND));
+        let _unpolled = f.join("reader:unpolled", SECOND);
+        let written = f.written(5 * SECOND).await;
+        assert!(!written.contains("reader:cancelled"));
+        assert_eq!(written.matches("reader:unpolled").count(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_group_does_not_wait_for_a_slow_reply_to_the_previous_one() {
+        let mut f = Fixture::new().await;
+        let _first = f.join("reader:first", SECOND);
+        assert!(f.written(SECOND / 200).await.contains("reader:first"));
+        let _second = f.join("reader:second", SECOND);
+        assert!(f.written(SECOND / 50).await.contains("reader:second"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn p1_a_group_is_not_sent_if_the_master_comes_into_doubt_after_its_members_joined() {
+        let incidents: [fn(&Fixture); 2] = [
+            |f| f.is_failing_over.store(true, Ordering::Relaxed),
+            |f| f.connection.health.set_abandoned("replaced"),
+        ];
+        for incident in incidents {
+            let mut f = Fixture::new().await;
+            let member = f.join("ann", SECOND);
+            incident(&f);
+            assert!(matches!(member.await, Ok(None)));
+            assert_eq!(f.written(SECOND).await, "");
+        }
+    }
+}
