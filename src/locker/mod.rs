@@ -211,7 +211,7 @@ impl Locker {
     ///
     /// The locker asks the sentinels for the current master, and follows it across failovers.
     ///
-    /// `urls` lists the sentinels, at least one of which must respond whenever the locker [opens a
+    /// `urls` lists all sentinels, at least one of which must respond whenever the locker [opens a
     /// connection](crate::guide::failures#new-connections-cannot-be-opened). Each URL contains the
     /// credentials for that sentinel, if any, and starts with `rediss://` if the sentinel uses TLS.
     /// The default port is 26379.
@@ -236,10 +236,13 @@ impl Locker {
     /// lease, which is only certain if you wait for all replicas.
     ///
     /// **Follow the [rules in the guide](crate::guide::deployments#sentinel)**, because breaking them
-    /// can also cause two holders: list every sentinel and grant the whole ACL rule, pause writes
-    /// before a manual failover, and stop every old sentinel before you start over with new ones. The
-    /// [risks of any deployment](crate::guide::production#when-there-can-be-two-holders) remain, so
-    /// protect your data with the [fencing token](crate::guide::fencing).
+    /// leads to these cases: list every sentinel and grant the documented permissions on it, pause
+    /// writes before a manual failover, and stop every old sentinel before you start over with new ones.
+    /// A pause that outlasts the failover makes it safe with any `wait_for_replicas` above zero. Without
+    /// that option, a frozen process can still use the old master afterwards.
+    ///
+    /// The [risks of any deployment](crate::guide::production#when-there-can-be-two-holders) remain, such
+    /// as a restart without the data, so protect your data with the [fencing token](crate::guide::fencing).
     ///
     /// # Cancel safety
     ///
@@ -268,7 +271,7 @@ impl Locker {
     /// # drop(guard);
     ///
     /// // The sentinels and the master can use different credentials.
-    /// let sentinels = ["redis://:one@sentinel-a/", "redis://:one@sentinel-b/"];
+    /// let sentinels = ["a", "b", "c"].map(|name| format!("redis://:one@sentinel-{name}/"));
     /// let master = "redis://locks:two@mymaster/";
     /// let locker = redlease::Locker::sentinel(sentinels, master).await?;
     /// # Ok(()) }
@@ -309,7 +312,7 @@ impl Locker {
     /// the old holder is notified with [`LostReason::Removed`](crate::LostReason::Removed) or
     /// `Stolen`. An old master that is cut off can also [keep granting and renewing
     /// locks](crate::guide::failures#the-old-master-keeps-renewing). [`Builder::wait_for_replicas`]
-    /// prevents a second holder, under the assumptions listed in its documentation. Fencing tokens
+    /// prevents a second holder, under the assumptions of [P14](crate::guide::promises). Fencing tokens
     /// keep increasing [if the clients' clocks agree](crate::guide::promises#p8-fencing).
     ///
     /// A lock that was replicated survives the failover, provided that the election is no longer
