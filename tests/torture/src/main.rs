@@ -5,6 +5,7 @@
 mod checker;
 mod clock;
 mod copy;
+mod crowd;
 #[cfg(feature = "campaigns")]
 mod day;
 mod deployment;
@@ -100,6 +101,13 @@ struct Arguments {
     fault: String,
     #[command(flatten)]
     protection: Protection,
+    /// Add enough waiters for shared locks that their heartbeats are sent in groups
+    ///
+    /// Each worker gets 48 more tasks, which all request one shared lock at the same time.
+    /// Semaphores have 32 permits instead of 4. The run fails unless groups are seen in Redis for
+    /// each kind of shared lock in --primitive.
+    #[arg(long)]
+    crowd: bool,
     /// Run half of the workers on another version of redlease, to test compatibility
     ///
     /// VERSION is a release such as 0.3.3, a Git commit, or the path of a torture executable.
@@ -185,7 +193,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         ..Plan::new(&arguments.fault, engine, servers)?
             .with(arguments.primitive)?
             .protected_by(arguments.protection)?
+            .with_crowd(arguments.crowd)?
     };
+    if plan.crowd {
+        primitive::enlarge_semaphores();
+    }
     // Starting a server blocks a thread.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(4)
@@ -221,6 +233,7 @@ mod tests {
                 restart_grace: true,
             },
             short_timeout: true,
+            crowd: true,
             ports: vec![1, 2, 3],
             resource: "/a b/c".into(),
             lane: 4,

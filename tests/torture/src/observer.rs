@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::history::{MS, key, now};
-use crate::primitive::{Keys, LIMIT, MAX_WEIGHT, Primitive};
+use crate::primitive::{Keys, LIMIT, MAX_WEIGHT, Primitive, scaled};
 use crate::server::connect;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
@@ -184,7 +184,8 @@ impl Seen {
                 let is_semaphore = holders
                     .iter()
                     .any(|(value, ..)| value.starts_with("permit:"));
-                let is_free = used == 0 || is_semaphore && used + MAX_WEIGHT <= LIMIT;
+                let is_free =
+                    used == 0 || is_semaphore && used + scaled(MAX_WEIGHT) <= scaled(LIMIT);
                 let shared = holders.into_iter();
                 let mut shared: Vec<_> = shared.map(|(v, left, _)| (v, expires(left))).collect();
                 shared.sort_unstable();

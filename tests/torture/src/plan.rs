@@ -17,6 +17,8 @@ pub struct Plan {
     /// The primitives, which are assigned to the keys round-robin.
     pub primitives: Vec<Primitive>,
     pub protection: Protection,
+    /// Whether the workers run the extra tasks of `--crowd`.
+    pub crowd: bool,
     pub seed: u64,
     pub faults: Vec<Fault>,
     /// How many faults may be active at the same time.
@@ -35,6 +37,7 @@ impl Plan {
             servers,
             primitives: vec![Primitive::Mutex],
             protection: Protection::default(),
+            crowd: false,
             seed: 7,
             faults: named(title, engine)?,
             concurrent_faults: if title == "mix" { 2 } else { 1 },
@@ -67,6 +70,15 @@ impl Plan {
             );
         }
         self.protection = protection;
+        Ok(self)
+    }
+
+    /// Sets whether the run has a crowd. The primitives must be set first.
+    pub fn with_crowd(mut self, crowd: bool) -> Result<Self, String> {
+        if crowd && !self.keys().iter().any(|one| one.is_shared()) {
+            return Err("--crowd needs --primitive readers-writers or permits".to_owned());
+        }
+        self.crowd = crowd;
         Ok(self)
     }
 
@@ -210,6 +222,17 @@ mod tests {
             );
         }
         assert!(plan(Engine::Quorum).with(vec![Primitive::All]).is_ok());
+    }
+
+    #[test]
+    fn a_crowd_needs_a_shared_lock() {
+        let plan = |one| {
+            Plan::new("none", Engine::Server, 1)?
+                .with(vec![one])?
+                .with_crowd(true)
+        };
+        assert!(plan(Primitive::Mutex).is_err());
+        assert!(plan(Primitive::Permits).is_ok());
     }
 
     #[test]

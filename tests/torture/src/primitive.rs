@@ -1,6 +1,7 @@
 //! The primitives that a run uses on its keys, and the part of a key that a claim takes.
 
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -8,7 +9,8 @@ use redlease::{Lock, Locker};
 
 use crate::engine::Engine;
 
-/// The number of permits in a semaphore. `MAX_WEIGHT` is the most that one claim takes.
+/// The number of permits in a semaphore. `MAX_WEIGHT` is the most that one claim takes. Both
+/// are [`scaled`] in a run with a crowd.
 pub const LIMIT: u64 = 4;
 pub const MAX_WEIGHT: u64 = 3;
 /// A writer's weight, which exceeds any possible number of readers.
@@ -18,6 +20,19 @@ pub const TTLS: [u64; 6] = [300, 400, 500, 650, 800, 1000];
 pub const LONGEST_TTL: Duration = Duration::from_millis(TTLS[TTLS.len() - 1]);
 /// The TTL of the lock that the workers campaign for.
 pub const TERM_TTL: Duration = Duration::from_millis(500);
+
+static PERMIT_SCALE: AtomicU64 = AtomicU64::new(1);
+
+/// Makes the semaphores large enough for a crowd, because a process only has as many waiters in
+/// Redis as there are permits. The driver and each worker call this before they use any lock.
+pub fn enlarge_semaphores() {
+    PERMIT_SCALE.store(8, Ordering::Relaxed);
+}
+
+/// Scales a number of permits to the size of this run's semaphores.
+pub fn scaled(permits: u64) -> u64 {
+    permits * PERMIT_SCALE.load(Ordering::Relaxed)
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Primitive {
@@ -88,8 +103,8 @@ impl Part {
             Self::Mutex | Self::OneOfSeveral => locker.mutex(key),
             Self::Reader => locker.reader(key),
             Self::Writer => locker.writer(key),
-            Self::Permits(1) => locker.permit(key, LIMIT),
-            Self::Permits(count) => locker.permits(key, count, LIMIT),
+            Self::Permits(1) => locker.permit(key, scaled(LIMIT)),
+            Self::Permits(count) => locker.permits(key, count, scaled(LIMIT)),
         }
     }
 
@@ -128,7 +143,7 @@ impl Part {
         match self {
             Self::Mutex | Self::OneOfSeveral => 1,
             Self::Reader | Self::Writer => WRITER_WEIGHT,
-            Self::Permits(_) => LIMIT,
+            Self::Permits(_) => scaled(LIMIT),
         }
     }
 

@@ -35,6 +35,8 @@ pub struct Outcome {
     pub minority: Minority,
     /// How many guards each version's workers got, in a run with two versions.
     pub shares: Option<Shares>,
+    /// How many heartbeat groups were seen for each kind of shared lock, in a run with a crowd.
+    pub groups: Vec<(Primitive, usize)>,
     pub tally: Tally,
     pub hung: Vec<String>,
     /// Keys that should not have been left on the server at the end.
@@ -113,6 +115,8 @@ impl Outcome {
             Some("no worker was ever elected leader".to_owned())
         } else if plan.has_slow_replies() && slow_holds == 0 {
             Some("no lock outlasted its TTL while replies were slow".to_owned())
+        } else if let Some((kind, _)) = self.groups.iter().find(|(_, count)| *count == 0) {
+            Some(format!("no heartbeat group was seen for {}", kind.name()))
         } else if is_covered && unsafe_faults_during_holds == 0 {
             Some("none of the data-loss faults was injected while a lock was held".to_owned())
         } else if is_covered && holds_after < MIN_HOLDS_AFTER {
@@ -200,6 +204,12 @@ impl Outcome {
             "locks held for longer than their TTL, which requires renewal: {}",
             findings.long_holds
         );
+        for (kind, count) in &self.groups {
+            println!(
+                "heartbeat groups seen in Redis for {} (a lower bound): {count}",
+                kind.name()
+            );
+        }
         if plan.has_slow_replies() {
             println!(
                 "locks held for longer than their TTL while replies were slow: {}",
@@ -440,6 +450,7 @@ mod tests {
             },
             minority: Minority::default(),
             shares: None,
+            groups: Vec::new(),
             tally: Tally::default(),
             hung: Vec::new(),
             left: Vec::new(),
@@ -569,6 +580,13 @@ mod tests {
         assert!(outcome.problems(&plan("slow-replies"))[0].ends_with(INCONCLUSIVE));
         outcome.findings.slow_holds = 1;
         assert!(outcome.problems(&plan("slow-replies")).is_empty());
+    }
+
+    #[test]
+    fn a_run_with_a_crowd_needs_a_group_for_each_kind_of_shared_lock() {
+        let groups = |count| vec![(Primitive::ReadersWriters, 5), (Primitive::Permits, count)];
+        assert!(problem(|o| o.groups = groups(0)).ends_with(INCONCLUSIVE));
+        assert_eq!(problem(|o| o.groups = groups(1)), "");
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use testkit::{Launch, Network};
 
 use crate::checker::{self, Findings};
+use crate::crowd::GroupCounter;
 use crate::deployment::Deployment;
 use crate::engine::Engine;
 use crate::failover::Replicas;
@@ -59,6 +60,9 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
         None => observers(plan, &nodes),
         Some(deployment) => deployment.observers(&plan.keys()),
     };
+    let groups = plan
+        .crowd
+        .then(|| count_groups(plan, &nodes, deployment.as_ref()));
     let ports = |lane| match &deployment {
         None => nodes.iter().map(|n| n.links.lane(lane).port()).collect(),
         Some(deployment) => deployment.ports(),
@@ -96,6 +100,7 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     tokio::time::sleep(Duration::from_millis(2500)).await;
     let left = target.keys_on_masters(left_over).await?;
     let seen = seen_by(plan, observers);
+    let groups = groups.map(GroupCounter::finish).unwrap_or_default();
     let tally = match resource.tally.lock() {
         Ok(tally) => *tally,
         Err(_) => return Err("the data store panicked during the run".into()),
@@ -110,6 +115,7 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
         findings,
         minority,
         shares: plan.beside.is_some().then_some(shares),
+        groups,
         tally,
         hung,
         left,
@@ -133,6 +139,13 @@ fn launch(plan: &Plan, network: &Network) -> Launch {
 fn observers(plan: &Plan, nodes: &[Node]) -> Vec<Observer> {
     let observer = |node: &Node| Observer::of_server(Arc::clone(&node.links.target), plan.keys());
     nodes.iter().map(observer).collect()
+}
+
+fn count_groups(plan: &Plan, nodes: &[Node], deployment: Option<&Deployment>) -> GroupCounter {
+    let servers = deployment.into_iter().flat_map(Deployment::servers);
+    let fixed = servers.map(|server| Arc::new(server.port.into()));
+    let current = nodes.iter().map(|node| Arc::clone(&node.links.target));
+    GroupCounter::start(fixed.chain(current).collect(), plan.keys())
 }
 
 fn start_nodes(plan: &Plan, launch: &Launch) -> io::Result<Vec<Node>> {

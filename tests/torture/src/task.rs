@@ -11,16 +11,17 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
 
+use crate::crowd;
 use crate::history::{key, now};
 use crate::primitive::{
-    Keys, MAX_WEIGHT, Part, Primitive, TTLS, assign_keys, multi_key_candidates,
+    Keys, MAX_WEIGHT, Part, Primitive, TTLS, assign_keys, multi_key_candidates, scaled,
 };
 #[allow(
     unused_imports,
     reason = "only needed when built against the first release"
 )]
 use crate::worker::EarlierGuard;
-use crate::worker::{Arguments, Slot, Worker, emit, release};
+use crate::worker::{Arguments, Slot, TASKS, Worker, emit, release};
 
 pub async fn run(worker: Arc<Worker>, index: usize) {
     let arguments = &worker.arguments;
@@ -31,7 +32,10 @@ pub async fn run(worker: Arc<Worker>, index: usize) {
     };
     while !worker.stop.is_cancelled() {
         let number = worker.next_number();
-        let choice = LockChoice::choose(arguments, &mut random);
+        let choice = match index {
+            ..TASKS => LockChoice::choose(arguments, &mut random),
+            _ => LockChoice::of_next_wave(arguments, index).await,
+        };
         let ttl = choice.ttl();
         let lock = choice.lock(&worker).ttl(ttl);
         // If the guard will be forgotten, its lease has to end by itself.
@@ -53,7 +57,11 @@ pub async fn run(worker: Arc<Worker>, index: usize) {
             "call {number} {keys} {called} {} {part}",
             mode.name()
         ));
-        let guard = wait(&worker, lock, mode, &mut random).await;
+        let waiting = wait(&worker, lock, mode, &mut random);
+        let guard = match index {
+            ..TASKS => waiting.await,
+            _ => crowd::in_lockstep(waiting).await,
+        };
         let Some(guard) = guard else {
             emit(&format!("none {number} {}", now()));
             continue;
@@ -68,6 +76,10 @@ pub async fn run(worker: Arc<Worker>, index: usize) {
             number,
             choice: &choice,
         };
+        if index >= TASKS {
+            let extra = crowd::extra_hold(choice.part, &mut random);
+            section.hold_for(extra).await;
+        }
         section.work(&mut resource, &mut random, ttl).await;
         if is_forgotten {
             std::mem::forget(worker.take(&slot, "forgotten"));
@@ -101,9 +113,25 @@ impl LockChoice {
         match keys[chosen] {
             Primitive::ReadersWriters if random.u32(..4) == 0 => one(Part::Writer),
             Primitive::ReadersWriters => one(Part::Reader),
-            Primitive::Permits => one(Part::Permits(random.u64(1..=MAX_WEIGHT))),
+            Primitive::Permits => one(Part::Permits(scaled(random.u64(1..=MAX_WEIGHT)))),
             Primitive::All if random.bool() => Self::several(&keys, chosen, random),
             Primitive::Mutex | Primitive::All => one(Part::Mutex),
+        }
+    }
+
+    /// Waits for the crowd's next wave, and chooses the smallest share of its key. The first task
+    /// is a writer instead, so that the readers have to wait.
+    async fn of_next_wave(arguments: &Arguments, index: usize) -> Self {
+        let keys = assign_keys(&arguments.primitives);
+        let chosen = crowd::next_wave(&keys).await;
+        let part = match keys[chosen] {
+            Primitive::Permits => Part::Permits(1),
+            _ if index == TASKS => Part::Writer,
+            _ => Part::Reader,
+        };
+        Self {
+            keys: vec![chosen],
+            part,
         }
     }
 

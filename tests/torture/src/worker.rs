@@ -17,16 +17,17 @@ use tokio::runtime::{self, Handle};
 
 use crate::engine::Engine;
 use crate::history::{MS, now};
-use crate::primitive::Primitive;
+use crate::primitive::{self, Primitive};
 use crate::protection::Protection;
-use crate::{pause_monitor, slow_replies, task};
+use crate::{crowd, pause_monitor, slow_replies, task};
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(2);
 /// How often to report that `is_lost` returned `false`. The last such result before a change is
 /// always reported.
 const NOTE_EVERY: u64 = 8 * MS;
 const THREADS: usize = 2;
-const TASKS: usize = 4;
+/// The number of ordinary tasks. Any further tasks belong to the crowd.
+pub const TASKS: usize = 4;
 
 #[derive(Args, Debug)]
 pub struct Arguments {
@@ -39,6 +40,9 @@ pub struct Arguments {
     /// Use the short `command_timeout` of runs with slow replies
     #[arg(long)]
     pub short_timeout: bool,
+    /// Run the extra tasks of a crowd
+    #[arg(long)]
+    pub crowd: bool,
     /// Ports of the proxies in front of the servers, of the sentinels, or of the cluster nodes
     #[arg(long, value_delimiter = ',')]
     pub ports: Vec<u16>,
@@ -70,6 +74,7 @@ impl Arguments {
         ];
         words.extend(self.protection.to_args());
         words.extend(self.short_timeout.then(|| "--short-timeout".to_owned()));
+        words.extend(self.crowd.then(|| "--crowd".to_owned()));
         words
     }
 
@@ -84,6 +89,11 @@ impl Arguments {
 
 /// The entry point of a worker process. Connects and starts the tasks.
 pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
+    let mut task_count = TASKS;
+    if arguments.crowd {
+        primitive::enlarge_semaphores();
+        task_count += crowd::TASKS;
+    }
     let runtime = runtime::Builder::new_multi_thread()
         .worker_threads(THREADS)
         .enable_all()
@@ -120,7 +130,7 @@ pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
     #[cfg(feature = "campaigns")]
     crate::election::begin(Arc::clone(&worker))?;
     runtime.block_on(async {
-        let tasks: Vec<_> = (0..TASKS)
+        let tasks: Vec<_> = (0..task_count)
             .map(|index| tokio::spawn(task::run(Arc::clone(&worker), index)))
             .collect();
         for task in tasks {

@@ -78,6 +78,14 @@ impl Deployment {
         servers.iter().map(Server::announced_port).collect()
     }
 
+    /// Returns the masters and their replicas.
+    pub fn servers(&self) -> &[Server] {
+        match self {
+            Self::Sentinels(sentinels) => &sentinels.servers,
+            Self::Cluster(cluster) => &cluster.nodes,
+        }
+    }
+
     /// Starts observers that watch each key on its current master.
     pub fn observers(&self, keys: &Keys) -> Vec<Observer> {
         match self {
