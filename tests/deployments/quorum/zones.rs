@@ -7,7 +7,8 @@ use testkit::{DEADLINE, Mode, Proxy, Servers, eventually};
 
 use super::lenient_builder;
 use crate::common::load::{Behaviour, Calls, Limit, Load};
-use crate::common::waiters::{done, poll_pending, queued, until_queued, wait_for};
+use crate::common::lua::source;
+use crate::common::waiters::{poll_pending, queued, until_queued, wait_for, within};
 
 const KEY: &str = "k";
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -37,13 +38,21 @@ async fn p11_a_call_after_a_release_queues_behind_the_nominated_waiter() {
     let servers = servers_by_name();
     let (near, near_links) = process_at(&servers, [0; 3]).await;
     let (far, _links) = process_at(&servers, [40; 3]).await;
+    // Load the scripts, so that a release can run while its reply is held back.
+    for server in &servers.0 {
+        let _: String = server.command(&["SCRIPT", "LOAD", &source("release")]);
+    }
     let held = near.lock().await.unwrap();
     eventually("every server has the key", || {
         servers.all_have(KEY, held.value())
     })
     .await;
-    let nominee = wait_for(&far);
-    until_queued(&servers.0[0], KEY, 1).await;
+    // The waiter is not polled again until the end, so it loses any race for the votes.
+    let mut nominee = Box::pin(far.lock());
+    tokio::select! {
+        _ = &mut nominee => panic!("P2: the lock is held"),
+        () = until_queued(&servers.0[0], KEY, 1) => {}
+    }
 
     // This makes the queue server's reply part of the majority.
     near_links[2].set(Mode::Pass, Mode::Hold);
@@ -51,8 +60,11 @@ async fn p11_a_call_after_a_release_queues_behind_the_nominated_waiter() {
     near_links[2].pass();
     tokio::select! {
         _ = near.lock() => panic!("P11: the distant waiter must get the next turn"),
-        _ = done(nominee) => {}
+        () = until_queued(&servers.0[0], KEY, 1) => {}
     }
+    within(DEADLINE, "the nominee acquires", nominee)
+        .await
+        .unwrap();
 }
 
 /// The queue server says whose key it has, so that a waiter can tell how long it has been there.
@@ -106,10 +118,10 @@ async fn p11_replicas_that_cancel_their_calls_leave_the_queue_of_a_frozen_server
     })
     .await;
     servers.0[0].freeze();
-    eventually("P11: the queue moves to the next server", || {
-        queued(&servers.0[1], KEY) > 0
-    })
-    .await;
+    // This takes one `command_timeout`. Much later, failing reconnects would move the queue too.
+    let what = "P11: the queue moves to the next server";
+    let moved = eventually(what, || queued(&servers.0[1], KEY) > 0);
+    within(Duration::from_secs(8), what, moved).await;
     drop(held);
     load.measure(3).await;
     servers.0[0].thaw();
