@@ -7,7 +7,8 @@
 -- These are followed by each waiter's value and its record without `beat` (see waiters.lua).
 -- Returns the reply of shared_enqueue.lua for a waiter that is not first, and then one item for each
 -- waiter. This is BEHIND if that reply applies, or else the waiter's own reply. If the item is nil or
--- missing, the waiter has to call shared_enqueue.lua, which also explains any error.
+-- missing, the waiter has to call shared_enqueue.lua, which also explains any error. The last item
+-- is the length of the queue.
 local BEHIND = 0
 local micros = server_time()
 local now = math.floor(micros / 1000)
@@ -64,4 +65,5 @@ for i = 4, #ARGV, 2 do
   end
   replies[#replies + 1] = reply
 end
+replies[#replies + 1] = redis.call('ZCARD', KEYS[3])
 return replies

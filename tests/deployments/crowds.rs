@@ -15,7 +15,7 @@ use crate::common::rules::{KEY, refused, rule, set_acl_rule, url_of_ann};
 use crate::common::waiters::{done, queued, scripts, until_queued, wait_for};
 use crate::common::watching::DAY;
 
-const CROWD: u64 = 100;
+const CROWD: u64 = 200;
 
 fn builder() -> Builder {
     let builder = Locker::builder().ttl(DAY);

@@ -47,6 +47,9 @@ const MAX_MEMBERS: usize = 256;
 /// The longest wait for the reply to the previous group. On a slow link, waiting for a whole round trip
 /// would leave too little of a short lease.
 const MAX_DELAY: Duration = Duration::from_millis(20);
+/// That wait is shorter if the queue in Redis is. On a slow link, even a small crowd has many heartbeats
+/// in flight. It cannot overload the server, and delaying it would slow down its handovers.
+const DELAY_PER_WAITER: Duration = Duration::from_micros(20);
 /// Stands for the common reply of `shared_heartbeats.lua`.
 const BEHIND: Value = Value::Int(0);
 
@@ -67,6 +70,8 @@ pub(super) struct Heartbeats {
 #[derive(Default)]
 struct Crowd {
     in_flight: usize,
+    /// The number of waiters in all processes, according to the last group.
+    queue_length: u32,
     /// The members of the next groups. This is `Some` while a task is sending groups.
     collected: Option<Vec<Member>>,
 }
@@ -176,7 +181,7 @@ struct Group {
 }
 
 impl GroupSender {
-    /// Sends what has been collected after each reply or [`MAX_DELAY`], until that is nothing.
+    /// Sends what has been collected after each reply or a short delay, until that is nothing.
     async fn run(self, connection: Arc<Connection>, lock: LockId) {
         loop {
             let may_send = !(self.is_failing_over)() && !connection.is_broken();
@@ -199,13 +204,19 @@ impl GroupSender {
                         request,
                     })
                 };
-                Some(Vec::from_iter(iter::from_fn(next_group)))
+                Some((
+                    Vec::from_iter(iter::from_fn(next_group)),
+                    crowd.queue_length,
+                ))
             });
-            let Some(groups) = groups else { return };
+            let Some((groups, queue_length)) = groups else {
+                return;
+            };
             let deliveries = groups
                 .into_iter()
-                .map(|group| group.deliver(Arc::clone(&connection)));
-            let _ = timeout(MAX_DELAY, tokio::spawn(join_all(deliveries))).await;
+                .map(|group| group.deliver(Arc::clone(&connection), lock.clone()));
+            let delay = MAX_DELAY.min(DELAY_PER_WAITER * queue_length);
+            let _ = timeout(delay, tokio::spawn(join_all(deliveries))).await;
         }
     }
 
@@ -239,8 +250,12 @@ impl GroupSender {
 
 impl Group {
     /// Gives each member its part of the reply.
-    async fn deliver(mut self, connection: Arc<Connection>) {
+    async fn deliver(mut self, connection: Arc<Connection>, lock: LockId) {
         let items = self.reply(&connection).await;
+        if let Ok([.., Value::Int(length)]) = items.as_deref() {
+            let heartbeats = &connection.heartbeats;
+            heartbeats.update(&lock, |crowd| crowd.queue_length = *length as u32);
+        }
         for (index, member) in self.members.into_iter().enumerate() {
             let reply = items.as_ref().map(|items| match items.get(index + 1)? {
                 Value::Nil => None,
@@ -265,7 +280,7 @@ impl Group {
             .reply(reply_to(request), before, deadline)
             .await
         {
-            Ok(Value::Array(items)) if items.len() == self.members.len() + 1 => Ok(items),
+            Ok(Value::Array(items)) if items.len() == self.members.len() + 2 => Ok(items),
             Err(Failure::Fault(fault)) if !fault.is_error_reply() => Err(fault),
             Err(Failure::NoScript(_)) => {
                 let is_script_sent = &connection.heartbeats.is_script_sent;
@@ -358,12 +373,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_group_does_not_wait_for_a_slow_reply_to_the_previous_one() {
-        let mut f = Fixture::new().await;
-        let _first = f.join("reader:first", SECOND);
-        assert!(f.written(SECOND / 200).await.contains("reader:first"));
-        let _second = f.join("reader:second", SECOND);
-        assert!(f.written(SECOND / 50).await.contains("reader:second"));
+    async fn a_group_waits_briefly_for_the_previous_one_and_only_if_the_queue_is_long() {
+        for (queue_length, is_delayed) in [(50, false), (50_000, true)] {
+            let mut f = Fixture::new().await;
+            let _first = f.join("reader:first", SECOND);
+            let heartbeats = &f.connection.heartbeats;
+            heartbeats.update(&("k".into(), false), |it| it.queue_length = queue_length);
+            assert!(f.written(SECOND / 200).await.contains("reader:first"));
+            let _second = f.join("reader:second", SECOND);
+            assert_eq!(f.written(SECOND / 200).await.is_empty(), is_delayed);
+            assert_eq!(f.written(SECOND / 50).await.is_empty(), !is_delayed);
+        }
     }
 
     #[tokio::test(start_paused = true)]
