@@ -255,7 +255,8 @@ impl Lock {
     ///   which can take a second if the servers have high latency. After a split vote, the last
     ///   attempt also [takes as long as `try_lock` does](Self::try_lock).
     ///
-    /// If you need a stricter limit, wrap the call in [`tokio::time::timeout`].
+    /// If you need a stricter limit, wrap the call in [`tokio::time::timeout`]. On a
+    /// [busy lock](crate::guide::primitives#busy-locks), that can keep every call from being served.
     ///
     /// # Errors
     ///

@@ -3,6 +3,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod busy_lock_remedies;
 mod busy_service;
 mod campaigns;
 mod cancelled_grants;
