@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::backend::{Attempt, BackendFuture, Claim, Fences};
@@ -65,9 +66,9 @@ pub(crate) trait QueueHistory: Send + Sync + 'static {
     /// Records that one of our releases has nominated a waiter, so that the next call joins the queue.
     fn record_pass(&self, key: &Arc<Key>);
 
-    /// Returns whether there has been such a release since shortly before the current holder's call.
-    /// The length of its wait and of its hold do not matter.
-    fn was_passed_on_recently(&self, key: &Key) -> bool;
+    /// Returns when that last happened. It is remembered for as long as the key stays in use, and for at
+    /// least [`PASS_RETENTION`](crate::types::timing::PASS_RETENTION).
+    fn last_pass(&self, key: &Key) -> Option<Instant>;
 
     /// Records which claim has the key on the queue server. Returns for how long it has been seen there.
     fn record_claim_ahead(&self, key: &Key, uuid: Uuid) -> Duration;

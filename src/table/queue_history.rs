@@ -33,15 +33,9 @@ impl QueueHistory for LockTable {
         }
     }
 
-    fn was_passed_on_recently(&self, key: &Key) -> bool {
-        let Some(state) = self.get(key.name()) else {
-            return false;
-        };
-        let record = state.lock();
-        let passed_on_at = record.remembered.as_ref().and_then(|it| it.passed_on_at);
-        // A holder keeps its turn until its release has finished (K2).
-        let both = record.turn.as_ref().zip(passed_on_at);
-        both.is_some_and(|(holder, at)| holder.arrived < at + PASS_RETENTION)
+    fn last_pass(&self, key: &Key) -> Option<Instant> {
+        let state = self.get(key.name())?;
+        state.lock().remembered.as_ref()?.passed_on_at
     }
 
     fn record_claim_ahead(&self, key: &Key, uuid: Uuid) -> Duration {

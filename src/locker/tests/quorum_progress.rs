@@ -7,8 +7,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::runtime::Handle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::load::{Behaviour, Calls, Counts, Limit, Load};
 use crate::backend::memory::Memory;
@@ -124,7 +125,7 @@ async fn p11_an_attempt_gives_its_votes_back_if_the_queue_server_replied_just_to
 
 #[tokio::test(start_paused = true)]
 async fn p11_the_first_waiter_does_not_take_the_votes_of_a_nominee() {
-    for (has_pushes, distances) in [(true, [10; 3]), (true, [0, 40, 40]), (false, [10; 3])] {
+    for (has_pushes, distances) in [(true, [10; 3]), (true, [20, 0, 20]), (false, [10; 3])] {
         let (mut network, mut load) = (Network::new(), Load::default());
         network.has_pushes = has_pushes;
         load.start(
@@ -193,6 +194,21 @@ async fn p11_cancelled_calls_notice_a_stale_key_whatever_its_ttl() {
     }
 }
 
+/// These calls inherit no place, and are cancelled before their second regular heartbeat.
+#[tokio::test(start_paused = true)]
+async fn p11_consecutive_calls_with_a_timeout_get_past_a_nominee_that_has_died() {
+    let mut network = Network::new();
+    let (lock, rival) = (network.lock_at([2; 3]), network.lock_at(NEAR));
+    let held = lock.lock().await.unwrap();
+    let mut dead = Box::pin(rival.lock());
+    assert!(timeout(SECOND / 10, &mut dead).await.is_err());
+    drop(held);
+    for limit in [SECOND / 3, SECOND / 20, SECOND / 20] {
+        let call = timeout(limit, lock.lock()).await;
+        drop(call.expect("P11: the lock is free").unwrap());
+    }
+}
+
 async fn time_to_unlock(lock: &Lock, hold: Duration) -> Duration {
     let guard = lock.lock().await.unwrap();
     sleep(hold).await;
@@ -218,6 +234,18 @@ async fn a_release_only_waits_for_the_queue_server_after_a_long_hold_of_a_conten
     assert!(time_to_unlock(&lock, SECOND / 5).await <= SECOND / 20);
     time_to_unlock(&lock, 5 * SECOND).await;
     assert_eq!(time_to_unlock(&lock, SECOND).await, Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_stops_waiting_for_the_queue_server_once_its_rival_has_left() {
+    let mut network = Network::new();
+    let (lock, rival) = (network.lock_at(FAR_FROM_QUEUE), network.lock_at(NEAR));
+    let backlog = join_all((0..20).map(|_| time_to_unlock(&lock, SECOND)));
+    let (times, _) = tokio::join!(backlog, async {
+        sleep(SECOND / 2).await;
+        time_to_unlock(&rival, MILLISECOND).await
+    });
+    assert_eq!(times[15..], [Duration::ZERO; 5]);
 }
 
 /// A load on a quorum, generated from a seed.

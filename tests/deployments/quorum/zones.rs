@@ -11,6 +11,7 @@ use crate::common::lua::source;
 use crate::common::waiters::{poll_pending, queued, until_queued, wait_for, within};
 
 const KEY: &str = "k";
+const OTHER_CLAIM: &str = "0b9f3c1e-1111-4111-8111-123456789abc";
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// Starts three servers, of which the first keeps the queue.
@@ -62,7 +63,7 @@ async fn p11_a_call_after_a_release_queues_behind_the_nominated_waiter() {
         _ = near.lock() => panic!("P11: the distant waiter must get the next turn"),
         () = until_queued(&servers.0[0], KEY, 1) => {}
     }
-    within(DEADLINE, "the nominee acquires", nominee)
+    let _guard = within(DEADLINE, "the nominee acquires", nominee)
         .await
         .unwrap();
 }
@@ -84,13 +85,12 @@ async fn p11_a_waiter_that_inherits_the_first_place_leaves_a_nominee_time_to_vot
     poll_pending(&mut successor);
 
     let nominated = tokio::time::Instant::now();
-    let nominee = "0b9f3c1e-1111-4111-8111-123456789abc";
-    let () = servers.0[0].command(&["SET", KEY, nominee, "PX", "600000"]);
+    let () = servers.0[0].command(&["SET", KEY, OTHER_CLAIM, "PX", "3000"]);
     held.unlock().await.unwrap();
     cancelled.abort();
     let acquired = tokio::time::timeout(DEADLINE, successor).await;
     let _guard = acquired
-        .expect("P11: a key that stays must count as stale")
+        .expect("P11: the successor must get the lock in the end")
         .unwrap();
     assert!(
         nominated.elapsed() >= 250 * MILLISECOND,
@@ -125,4 +125,27 @@ async fn p11_replicas_that_cancel_their_calls_leave_the_queue_of_a_frozen_server
     drop(held);
     load.measure(3).await;
     servers.0[0].thaw();
+}
+
+/// Without the release's message, each turn would take a heartbeat interval of 1 s.
+#[tokio::test]
+async fn p11_processes_keep_taking_turns_behind_a_stale_key() {
+    let servers = servers_by_name();
+    let () = servers.0[0].command(&["SET", KEY, OTHER_CLAIM, "PX", "600000"]);
+    let (holder, _links) = process_at(&servers, [0; 3]).await;
+    let held = holder.lock().await.unwrap();
+    let mut load = Load::default();
+    for _ in 0..2 {
+        let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
+        load.start(locker.mutex(KEY), Behaviour::worker(20 * MILLISECOND));
+    }
+    until_queued(&servers.0[0], KEY, 2).await;
+    let published = servers.0[0].calls("publish");
+    drop(held);
+    let counts = load.measure(5).await;
+    assert!(counts.iter().all(|it| it.turns > 0), "{counts:?}");
+    assert!(
+        servers.0[0].calls("publish") >= published + 2,
+        "a release should wake the next waiter"
+    );
 }

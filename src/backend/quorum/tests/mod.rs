@@ -30,8 +30,8 @@ struct NoHistory;
 impl QueueHistory for NoHistory {
     fn record_pass(&self, _key: &Arc<Key>) {}
 
-    fn was_passed_on_recently(&self, _key: &Key) -> bool {
-        false
+    fn last_pass(&self, _key: &Key) -> Option<Instant> {
+        None
     }
 
     fn record_claim_ahead(&self, _key: &Key, _uuid: uuid::Uuid) -> Duration {
