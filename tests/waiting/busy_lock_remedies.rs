@@ -74,7 +74,8 @@ async fn a_local_semaphore_limits_the_waiters_but_not_the_holders() {
     let store = InMemory::new();
     let (reader, writer) = (store.locker().reader(KEY), store.locker().writer(KEY));
     let held = writer.lock().await.unwrap();
-    let reads = join_all((0..1000).map(|_| lock_with_few_waiters(&reader)));
+    let waiters = Semaphore::new(64);
+    let reads = join_all((0..1000).map(|_| lock_with_few_waiters(&reader, &waiters)));
     let (_guards, ()) = tokio::join!(reads, async {
         sleep(SECOND).await;
         assert_eq!(writer.holders().await.unwrap().waiting, 64);

@@ -48,7 +48,7 @@ const MAX_MEMBERS: usize = 256;
 /// would leave too little of a short lease.
 const MAX_DELAY: Duration = Duration::from_millis(20);
 /// That wait is shorter if the queue in Redis is. On a slow link, even a small crowd has many heartbeats
-/// in flight. It cannot overload the server, and delaying it would slow down its handovers.
+/// in flight. It adds little load, and delaying it would slow down its handovers.
 const DELAY_PER_WAITER: Duration = Duration::from_micros(20);
 /// Stands for the common reply of `shared_heartbeats.lua`.
 const BEHIND: Value = Value::Int(0);
