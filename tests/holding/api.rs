@@ -250,6 +250,7 @@ fn public_methods(modules: &[&str]) -> BTreeSet<String> {
         files.extend(parts.map(|part| part.unwrap().path()));
     }
     let mut names = BTreeSet::new();
+    files.retain(|file| !file.ends_with("tests"));
     for file in files {
         let text = fs::read_to_string(file).unwrap();
         let mut type_name = "";
