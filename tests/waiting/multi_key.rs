@@ -374,6 +374,10 @@ async fn acquired_keys_are_renewed_while_waiting_for_the_rest() {
             within(DEADLINE, "the first key is renewed", renewed).await;
             waiting.abort();
             store.until_released([&keys[0]]).await;
+            // The next round must not mistake the cancelled call's place in the queue for its own.
+            let queue = companion_key(&keys[2], "lock-queue");
+            let has_left = || !store.servers(&keys[2]).iter().any(|it| it.exists(&queue));
+            eventually("the cancelled call has left the queue", has_left).await;
         }
         last.unlock().await.unwrap();
     };
