@@ -238,8 +238,8 @@ impl Locker {
     /// **Follow the [rules in the guide](crate::guide::deployments#sentinel)**, because breaking them
     /// leads to these cases: list every sentinel and grant the documented permissions on it, pause
     /// writes before a manual failover, and stop every old sentinel before you start over with new ones.
-    /// A pause that outlasts the failover makes it safe with any `wait_for_replicas` above zero. Without
-    /// that option, a frozen process can still use the old master afterwards.
+    /// A write pause that outlasts the failover makes it safe with any `wait_for_replicas` above zero.
+    /// Without that option, a frozen process can still use the old master afterwards.
     ///
     /// The [risks of any deployment](crate::guide::production#when-there-can-be-two-holders) remain, such
     /// as a restart without the data, so protect your data with the [fencing token](crate::guide::fencing).
