@@ -72,4 +72,10 @@ pub(crate) trait QueueHistory: Send + Sync + 'static {
 
     /// Records which claim has the key on the queue server. Returns for how long it has been seen there.
     fn record_claim_ahead(&self, key: &Key, uuid: Uuid) -> Duration;
+
+    /// Records how long one of our claims held the lock. Does nothing if the key has not been contended.
+    fn record_hold(&self, key: &Key, hold: Duration);
+
+    /// Returns a pessimistic estimate of our next hold, or `None` if no hold has been recorded.
+    fn expected_hold(&self, key: &Key) -> Option<Duration>;
 }

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -119,6 +120,8 @@ pub(super) struct Remembered {
     pub(super) passed_on_at: Option<Instant>,
     /// The claim that last had the key on a quorum's queue server, and when we first saw it there.
     pub(super) claim_ahead: Option<(Uuid, Instant)>,
+    /// Our longest recent hold on a quorum.
+    pub(super) expected_hold: Option<Duration>,
     /// The contenders that are waiting in Redis, keyed by claim value.
     in_queue: BTreeMap<Arc<str>, Arc<LocalUser>>,
     /// The claims that have left the queue in Redis, newest first. A late heartbeat for one of them

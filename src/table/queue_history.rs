@@ -14,6 +14,10 @@ use crate::table::LockTable;
 use crate::types::key::Key;
 use crate::types::timing::PASS_RETENTION;
 
+/// Each shorter hold multiplies the expected one by this. Frequent long holds keep the estimate high,
+/// but a single one is forgotten after a few dozen others.
+const HOLD_DECAY: f64 = 0.95;
+
 impl QueueHistory for LockTable {
     fn record_pass(&self, key: &Arc<Key>) {
         loop {
@@ -47,5 +51,19 @@ impl QueueHistory for LockTable {
         ahead.take_if(|(known, _)| *known != uuid);
         let (_, since) = ahead.get_or_insert_with(|| (uuid, Instant::now()));
         since.elapsed()
+    }
+
+    fn record_hold(&self, key: &Key, hold: Duration) {
+        if let Some(state) = self.get(key.name())
+            && let Some(remembered) = &mut state.lock().remembered
+        {
+            let earlier = remembered.expected_hold.unwrap_or_default();
+            remembered.expected_hold = Some(hold.max(earlier.mul_f64(HOLD_DECAY)));
+        }
+    }
+
+    fn expected_hold(&self, key: &Key) -> Option<Duration> {
+        let state = self.get(key.name())?;
+        state.lock().remembered.as_ref()?.expected_hold
     }
 }

@@ -149,6 +149,71 @@ async fn p11_the_first_waiter_does_not_take_the_votes_of_a_nominee() {
     }
 }
 
+/// A process makes these holds, and then nominates a rival that is slow to ask for its votes. Returns
+/// how many of its next seven calls that inherit a place overtake the rival. Each holds for 20 ms.
+async fn calls_that_overtake_a_nominee(holds_in_millis: &[u32], min_hold: Option<Duration>) -> u32 {
+    let mut network = Network::new();
+    network.has_pushes = false;
+    let (lock, rival) = (network.lock_at(NEAR), network.lock_at(NEAR));
+    let mut rival_guard = rival.lock().await.unwrap();
+    for &hold in holds_in_millis {
+        let lock = min_hold.map_or(lock.clone(), |it| lock.clone().hold_at_least(it));
+        let (held, ()) = tokio::join!(lock.lock(), async {
+            sleep(5 * MILLISECOND).await;
+            drop(rival_guard);
+        });
+        sleep(hold * MILLISECOND).await;
+        held.unwrap().unlock().await.unwrap();
+        rival_guard = rival.lock().await.unwrap();
+    }
+    rival_guard.unlock().await.unwrap();
+    let held = lock.lock().await.unwrap();
+    let mut nominee = Box::pin(rival.lock());
+    assert!(timeout(5 * MILLISECOND, &mut nominee).await.is_err());
+    held.unlock().await.unwrap();
+
+    let mut overtook = 0;
+    for _ in 0..7 {
+        let cancelled = timeout(5 * MILLISECOND, lock.lock());
+        let successor = timeout(10 * MILLISECOND, lock.lock());
+        let (cancelled, successor) = tokio::join!(biased; cancelled, successor);
+        assert!(
+            cancelled.is_err(),
+            "P11: a call without an inherited place must wait"
+        );
+        overtook += u32::from(successor.is_ok());
+        sleep(20 * MILLISECOND).await;
+        if let Ok(guard) = successor {
+            guard.unwrap().unlock().await.unwrap();
+        }
+    }
+    tokio::select! {
+        biased;
+        _ = lock.lock() => panic!("P11: the nominee must keep its turn"),
+        guard = nominee => drop(guard.unwrap()),
+    }
+    overtook
+}
+
+#[tokio::test(start_paused = true)]
+async fn p11_cancelled_calls_with_short_holds_only_use_the_start_of_a_nomination() {
+    let overtook = calls_that_overtake_a_nominee(&[20, 20], None).await;
+    assert!(overtook > 0, "the lock should not stay idle");
+    assert!(
+        overtook < 7,
+        "P11: the nominee must get time to collect its votes"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn p11_cancelled_calls_do_not_overtake_a_nominee_soon_after_a_long_hold() {
+    assert_eq!(calls_that_overtake_a_nominee(&[20], Some(SECOND)).await, 0);
+    let mut holds = vec![20, 400, 20, 20, 20];
+    assert_eq!(calls_that_overtake_a_nominee(&holds, None).await, 0);
+    holds.extend([20; 50]);
+    assert!(calls_that_overtake_a_nominee(&holds, None).await > 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn p11_the_queue_leaves_a_frozen_server_although_every_heartbeat_is_cancelled() {
     let (mut network, mut load) = (Network::new(), Load::default());

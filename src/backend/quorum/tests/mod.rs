@@ -37,6 +37,12 @@ impl QueueHistory for NoHistory {
     fn record_claim_ahead(&self, _key: &Key, _uuid: uuid::Uuid) -> Duration {
         Duration::ZERO
     }
+
+    fn record_hold(&self, _key: &Key, _hold: Duration) {}
+
+    fn expected_hold(&self, _key: &Key) -> Option<Duration> {
+        None
+    }
 }
 
 struct Fixture {
