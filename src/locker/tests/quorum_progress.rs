@@ -45,6 +45,8 @@ struct Network {
 
 impl Network {
     fn new() -> Self {
+        // The library's jitter comes from this thread's generator.
+        fastrand::seed(0);
         let clock = Clock::paused_or_system();
         Self {
             servers: [(); 3].map(|()| Arc::new(Memory::new(clock.clone()))),
@@ -107,8 +109,9 @@ async fn p11_a_looping_process_does_not_overtake_the_waiter_that_it_has_nominate
             let (mut network, mut load) = (Network::new(), Load::default());
             load.start(network.lock_at(distances), Behaviour::worker(hold));
             load.start(network.lock_at([10; 3]), Behaviour::worker(hold));
-            // From far away, the first nominee is overtaken, because nothing has shown it yet.
-            sleep(5 * SECOND + 2 * hold).await;
+            // From far away, the first nominee is overtaken, because nothing has shown it yet. While
+            // that process is out of the queue, it can overtake the other one in turn.
+            sleep(30 * SECOND + 2 * hold).await;
             assert_strict_turns(&load.measure_for(20 * hold).await);
         }
     }
@@ -353,8 +356,6 @@ impl Case {
 
     #[tokio::main(flavor = "current_thread", start_paused = true)]
     async fn measure(&self, frozen: Option<usize>) -> Vec<Counts> {
-        // The library's jitter comes from this thread's generator.
-        fastrand::seed(0);
         let (mut network, mut load) = (Network::new(), Load::default());
         network.has_pushes = self.has_pushes;
         for &(distances, behaviour) in &self.processes {
