@@ -14,7 +14,10 @@ use crate::history::{MS, key, now};
 use crate::primitive::{Keys, Part, Primitive};
 use crate::server::connect;
 
-/// The number of extra tasks in each worker.
+/// The number of workers that get extra tasks. With `--beside`, this includes both versions. If all of
+/// them did, a debug build would saturate two cores, and short leases would expire without a fault.
+pub const WORKERS: usize = 3;
+/// The number of extra tasks in each of them.
 pub const TASKS: usize = 48;
 /// Calling in waves keeps the heartbeats close together, and limits the load on the machine.
 const WAVE_INTERVAL: u64 = 500 * MS;

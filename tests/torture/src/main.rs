@@ -103,7 +103,7 @@ struct Arguments {
     protection: Protection,
     /// Add enough waiters for shared locks that their heartbeats are sent in groups
     ///
-    /// Each worker gets 48 more tasks, which all request one shared lock at the same time.
+    /// Three workers get 48 more tasks, which all request one shared lock at the same time.
     /// Semaphores have 32 permits instead of 4. The run fails unless groups are seen in Redis for
     /// each kind of shared lock in --primitive.
     #[arg(long)]

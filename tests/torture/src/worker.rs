@@ -40,7 +40,7 @@ pub struct Arguments {
     /// Use the short `command_timeout` of runs with slow replies
     #[arg(long)]
     pub short_timeout: bool,
-    /// Run the extra tasks of a crowd
+    /// Take part in a run with a crowd
     #[arg(long)]
     pub crowd: bool,
     /// Ports of the proxies in front of the servers, of the sentinels, or of the cluster nodes
@@ -92,7 +92,9 @@ pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
     let mut task_count = TASKS;
     if arguments.crowd {
         primitive::enlarge_semaphores();
-        task_count += crowd::TASKS;
+        if arguments.lane < crowd::WORKERS {
+            task_count += crowd::TASKS;
+        }
     }
     let runtime = runtime::Builder::new_multi_thread()
         .worker_threads(THREADS)
