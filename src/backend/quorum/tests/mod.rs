@@ -5,6 +5,7 @@ mod fence;
 mod holder;
 pub(crate) mod link;
 mod member;
+mod no_history;
 mod nomination;
 mod patient;
 mod release;
@@ -14,6 +15,7 @@ mod split_vote;
 
 use std::slice;
 
+use self::no_history::NoHistory;
 use super::majority::{majority_deadline, nth_smallest_ttl};
 use super::*;
 use crate::backend::tests::NoopListener;
@@ -23,27 +25,6 @@ use crate::util::clock::{Clock, Moment};
 
 const TTL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Remembers nothing. The tests in `acquire/` and `locker/` use a real lock table.
-struct NoHistory;
-
-impl QueueHistory for NoHistory {
-    fn record_pass(&self, _key: &Arc<Key>) {}
-
-    fn last_pass(&self, _key: &Key) -> Option<Instant> {
-        None
-    }
-
-    fn record_claim_ahead(&self, _key: &Key, _uuid: uuid::Uuid) -> Duration {
-        Duration::ZERO
-    }
-
-    fn record_hold(&self, _key: &Key, _hold: Duration) {}
-
-    fn expected_hold(&self, _key: &Key) -> Option<Duration> {
-        None
-    }
-}
 
 struct Fixture {
     stores: Vec<Arc<Faulty>>,
