@@ -140,7 +140,10 @@ async fn p11_a_crowd_with_the_documented_permissions_survives_losing_the_scripts
     until_queued(&server, KEY, CROWD).await;
     drop(held);
     all_done(crowd).await;
-    assert_eq!(refused(&server), []);
+    // Before Redis 7, optional commands of the handshake are denied.
+    let mut denied = refused(&server);
+    denied.retain(|(_, name)| name != "client" && name != "hello");
+    assert_eq!(denied, []);
 }
 
 #[tokio::test]
