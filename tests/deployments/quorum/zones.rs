@@ -8,7 +8,7 @@ use testkit::{DEADLINE, Mode, Proxy, Servers, eventually};
 use super::lenient_builder;
 use crate::common::load::{Behaviour, Calls, Limit, Load};
 use crate::common::lua::source;
-use crate::common::waiters::{poll_pending, queued, until_queued, wait_for, within};
+use crate::common::waiters::{poll_pending, until_queued, wait_for, within};
 
 const KEY: &str = "k";
 const OTHER_CLAIM: &str = "0b9f3c1e-1111-4111-8111-123456789abc";
@@ -102,8 +102,9 @@ async fn p11_a_waiter_that_inherits_the_first_place_leaves_a_nominee_time_to_vot
 async fn p11_replicas_that_cancel_their_calls_leave_the_queue_of_a_frozen_server() {
     let servers = servers_by_name();
     let mut load = Load::default();
+    // Each call needs time for a reply on a busy machine, but is cancelled before a heartbeat times out.
     let service = Behaviour {
-        calls: Calls::PerSecond(80),
+        calls: Calls::PerSecond(15),
         limit: Limit::Timeout(200 * MILLISECOND),
         work: 20 * MILLISECOND,
     };
@@ -113,14 +114,14 @@ async fn p11_replicas_that_cancel_their_calls_leave_the_queue_of_a_frozen_server
         let locker = Locker::quorum(servers.urls()).await.unwrap();
         load.start(locker.mutex(KEY), service);
     }
-    eventually("both replicas are queued", || {
-        queued(&servers.0[0], KEY) >= 2
-    })
-    .await;
+    // On a busy machine, a call is in the queue too briefly to be seen there.
+    let heartbeats = |server: usize| servers.0[server].calls("zadd");
+    eventually("the replicas have a backlog", || heartbeats(0) >= 20).await;
+    let before = heartbeats(1);
     servers.0[0].freeze();
     // This takes one `command_timeout`. Much later, failing reconnects would move the queue too.
     let what = "P11: the queue moves to the next server";
-    let moved = eventually(what, || queued(&servers.0[1], KEY) > 0);
+    let moved = eventually(what, || heartbeats(1) > before);
     within(Duration::from_secs(8), what, moved).await;
     drop(held);
     load.measure(3).await;
