@@ -70,11 +70,12 @@ pub(crate) trait QueueHistory: Send + Sync + 'static {
     /// least [`PASS_RETENTION`](crate::types::timing::PASS_RETENTION).
     fn last_pass(&self, key: &Key) -> Option<Instant>;
 
-    /// Records which claim has the key on the queue server. Returns for how long it has been seen there.
-    fn record_claim_ahead(&self, key: &Key, uuid: Uuid) -> Duration;
+    /// Records which claim has the key on the queue server. Returns when it was first seen there.
+    fn record_claim_ahead(&self, key: &Key, uuid: Uuid) -> Instant;
 
-    /// Records how long one of our claims held the lock. Does nothing if the key has not been contended.
-    fn record_hold(&self, key: &Key, hold: Duration);
+    /// Records how long one of our claims held the lock, plus what is left of its minimum hold. Does
+    /// nothing if the key has not been contended.
+    fn record_hold(&self, claim: &Claim, held_for: Duration);
 
     /// Returns a pessimistic estimate of our next hold, or `None` if no hold has been recorded.
     fn expected_hold(&self, key: &Key) -> Option<Duration>;

@@ -9,13 +9,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::backend::QueueHistory;
+use crate::backend::{Claim, QueueHistory};
 use crate::table::LockTable;
 use crate::types::key::Key;
 use crate::types::timing::PASS_RETENTION;
 
 /// Each shorter hold multiplies the expected one by this. Frequent long holds keep the estimate high,
-/// but a single one is forgotten after a few dozen others.
+/// but the effect of a single one is halved by every 14 others.
 const HOLD_DECAY: f64 = 0.95;
 
 impl QueueHistory for LockTable {
@@ -42,21 +42,22 @@ impl QueueHistory for LockTable {
         state.lock().remembered.as_ref()?.passed_on_at
     }
 
-    fn record_claim_ahead(&self, key: &Key, uuid: Uuid) -> Duration {
+    fn record_claim_ahead(&self, key: &Key, uuid: Uuid) -> Instant {
         let Some(state) = self.get(key.name()) else {
-            return Duration::ZERO;
+            return Instant::now();
         };
         let mut record = state.lock();
         let ahead = &mut record.remembered.get_or_insert_default().claim_ahead;
         ahead.take_if(|(known, _)| *known != uuid);
         let (_, since) = ahead.get_or_insert_with(|| (uuid, Instant::now()));
-        since.elapsed()
+        *since
     }
 
-    fn record_hold(&self, key: &Key, hold: Duration) {
-        if let Some(state) = self.get(key.name())
+    fn record_hold(&self, claim: &Claim, held_for: Duration) {
+        if let Some(state) = self.get(claim.key.name())
             && let Some(remembered) = &mut state.lock().remembered
         {
+            let hold = held_for + claim.min_hold_left(self.clock.now()).unwrap_or_default();
             let earlier = remembered.expected_hold.unwrap_or_default();
             remembered.expected_hold = Some(hold.max(earlier.mul_f64(HOLD_DECAY)));
         }

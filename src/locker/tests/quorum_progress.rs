@@ -154,13 +154,19 @@ async fn p11_the_first_waiter_does_not_take_the_votes_of_a_nominee() {
 
 /// A process makes these holds, and then nominates a rival that is slow to ask for its votes. Returns
 /// how many of its next seven calls that inherit a place overtake the rival. Each holds for 20 ms.
-async fn calls_that_overtake_a_nominee(holds_in_millis: &[u32], min_hold: Option<Duration>) -> u32 {
+/// `min_hold` only applies to the first hold.
+async fn calls_that_overtake_a_nominee(
+    holds_in_millis: &[u32],
+    mut min_hold: Option<Duration>,
+) -> u32 {
     let mut network = Network::new();
     network.has_pushes = false;
     let (lock, rival) = (network.lock_at(NEAR), network.lock_at(NEAR));
     let mut rival_guard = rival.lock().await.unwrap();
     for &hold in holds_in_millis {
-        let lock = min_hold.map_or(lock.clone(), |it| lock.clone().hold_at_least(it));
+        let lock = min_hold
+            .take()
+            .map_or(lock.clone(), |it| lock.clone().hold_at_least(it));
         let (held, ()) = tokio::join!(lock.lock(), async {
             sleep(5 * MILLISECOND).await;
             drop(rival_guard);
@@ -210,11 +216,17 @@ async fn p11_cancelled_calls_with_short_holds_only_use_the_start_of_a_nomination
 
 #[tokio::test(start_paused = true)]
 async fn p11_cancelled_calls_do_not_overtake_a_nominee_soon_after_a_long_hold() {
-    assert_eq!(calls_that_overtake_a_nominee(&[20], Some(SECOND)).await, 0);
     let mut holds = vec![20, 400, 20, 20, 20];
     assert_eq!(calls_that_overtake_a_nominee(&holds, None).await, 0);
     holds.extend([20; 50]);
     assert!(calls_that_overtake_a_nominee(&holds, None).await > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn p11_a_minimum_hold_counts_for_as_long_as_it_keeps_the_lock_taken() {
+    let (short, long) = (Some(5 * MILLISECOND), Some(2 * SECOND));
+    assert!(calls_that_overtake_a_nominee(&[20], short).await > 0);
+    assert_eq!(calls_that_overtake_a_nominee(&[20; 30], long).await, 0);
 }
 
 #[tokio::test(start_paused = true)]

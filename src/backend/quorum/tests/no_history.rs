@@ -12,11 +12,11 @@ impl QueueHistory for NoHistory {
         None
     }
 
-    fn record_claim_ahead(&self, _key: &Key, _uuid: uuid::Uuid) -> Duration {
-        Duration::ZERO
+    fn record_claim_ahead(&self, _key: &Key, _uuid: uuid::Uuid) -> Instant {
+        Instant::now()
     }
 
-    fn record_hold(&self, _key: &Key, _hold: Duration) {}
+    fn record_hold(&self, _claim: &Claim, _held_for: Duration) {}
 
     fn expected_hold(&self, _key: &Key) -> Option<Duration> {
         None
