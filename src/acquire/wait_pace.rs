@@ -86,6 +86,7 @@ mod tests {
             first_arrival: 1,
             ttl: Some(10 * SECOND),
             holder: None,
+            queue_length: None,
             push_support,
         }
     }

@@ -112,6 +112,8 @@ pub(crate) struct QueuePosition {
     pub(crate) ttl: Option<Duration>,
     /// The UUID of the value in the key, if it has one. Only quorum servers report this.
     pub(crate) holder: Option<Uuid>,
+    /// The number of waiters in all processes. This is only reported to readers.
+    pub(crate) queue_length: Option<u64>,
     pub(crate) push_support: PushSupport,
 }
 

@@ -53,17 +53,21 @@ local function take_grant(value, record, code)
   return {code, fence}
 end
 
-local rest = until_first_end(now)
+local rest, length = until_first_end(now), redis.call('ZCARD', KEYS[3])
+local function waiting(is_first)
+  return {WAITING, is_first, rest, arrived or 0, string.sub(ARGV[4], 1, 7) == 'reader:' and length or nil}
+end
+
 -- If there may be more dead waiters, ask for another heartbeat immediately, as waiting.lua does.
-local replies = {first == '' and {WAITING, 1, 0, 0} or {WAITING, 0, rest, arrived or 0}}
+local replies = {first == '' and {WAITING, 1, 0, 0} or waiting(0)}
 for i = 4, #ARGV, 2 do
   local value, reply = ARGV[i], BEHIND
   if value == first then
-    reply = {WAITING, 1, rest, arrived}
+    reply = waiting(1)
   elseif not is_queued(value, arrivals[i]) then
     reply = take_grant(value, ARGV[i + 1], arrivals[i] and GRANTED_NOW or GRANTED_EARLIER)
   end
   replies[#replies + 1] = reply
 end
-replies[#replies + 1] = redis.call('ZCARD', KEYS[3])
+replies[#replies + 1] = length
 return replies

@@ -9,6 +9,7 @@ use testkit::{
     Cluster, DEADLINE, MASTER, Mode, Proxy, Replicated, Sentinels, Server, eventually, slot_of,
 };
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use crate::common::lua::source;
 use crate::common::rules::{KEY, refused, rule, set_acl_rule, url_of_ann};
@@ -112,6 +113,34 @@ async fn waiters_for_permits_share_their_requests() {
         let all = |it: &Locker| it.permits(KEY, 2 * CROWD, 2 * CROWD);
         let tokens = assert_few_requests(all, |it| it.permits(KEY, 2, 2 * CROWD), query).await;
         assert_eq!(tokens.len() as u64, CROWD, "P8: tokens must be unique");
+    }
+}
+
+#[tokio::test]
+async fn p13_readers_in_a_long_queue_start_with_their_full_ttl() {
+    // Only the second count is enough for groups.
+    for count in [1, CROWD] {
+        let server = Server::start();
+        let link = slow_link(&server);
+        let locker = builder().connect(link.url()).await.unwrap();
+        let held = locker.writer(KEY).lock().await.unwrap();
+        let reader = locker.reader(KEY);
+        let reads = (0..count).map(|_| async { reader.lock().await.unwrap().remaining() });
+        let write = async {
+            until_queued(&server, KEY, count).await;
+            // Real waiters would overload a debug build. These count until they reach the front.
+            let lengthen =
+                "for i = 1, 5000 do redis.call('ZADD', KEYS[1], '9e15', 'reader:' .. i) end";
+            let () = server.command(&["EVAL", lengthen, "1", &format!("{{{KEY}}}:lock-queue")]);
+            // The second heartbeat shows that the reply to the first has arrived.
+            for _ in 0..2 {
+                until_each_has_sent_a_heartbeat(&server).await;
+            }
+            held.unlock().await.unwrap();
+        };
+        let (leases, ()) = tokio::join!(timeout(4 * DEADLINE, join_all(reads)), write);
+        let shortest = leases.unwrap().into_iter().min().unwrap();
+        assert!(shortest > DAY / 2, "{count} readers: {shortest:?}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests grants that reach a waiter over a slow link.
+//! Tests grants that reach a waiter over a slow link, or from a busy server.
 
 use tokio::runtime::Handle;
 
@@ -98,4 +98,54 @@ async fn p13_a_waiter_that_stalled_until_the_end_of_its_grant_gets_the_full_ttl(
     sleep(Duration::from_millis(2700)).await;
     let (lock, _) = waiter.await;
     assert!(lock.lease().remaining() > Duration::from_secs(9));
+}
+
+/// Grants the lock to a reader with `others` in its queue, when the store has been too busy to reply
+/// for `busy_for`. It stays busy until the grant has expired. Returns whether the reader lost its lease.
+async fn reader_loses_its_grant(others: usize, busy_for: Duration) -> bool {
+    let clock = Clock::paused_or_system();
+    let store = Faulty::new(clock.clone());
+    let table = Arc::new(LockTable::new(clock.clone()));
+    store.memory.add_locker(Arc::downgrade(&table) as _);
+    let core = LockerCore::start_on(&Handle::current(), store.clone(), table, clock, settings());
+    let key = Arc::new(Key::new("", "k".to_owned()));
+    let [reader, writer] =
+        [Kind::Reader, Kind::Writer].map(|kind| Options::default().check(None, kind).unwrap());
+    let holder = [core.new_claim(&key, &writer, None)];
+    let taken = store.memory.acquire(&holder[0], Fences::floor(1), TIMEOUT);
+    taken.await.unwrap();
+
+    let server = async {
+        sleep(TIMEOUT / 2).await;
+        for _ in 0..others {
+            let other = core.new_claim(&key, &reader, None);
+            let queued = store
+                .memory
+                .enqueue(&other, None, Fences::floor(1), TIMEOUT);
+            queued.await.unwrap();
+        }
+        sleep(TIMEOUT).await;
+        store.always(Some(InjectedFault::Freeze));
+        sleep(busy_for).await;
+        store.memory.release(&holder, TIMEOUT).only().await.unwrap();
+        sleep(Duration::from_secs(3)).await;
+        store.always(None);
+    };
+    let (lock, ()) = tokio::join!(acquire(&core, &key, &reader, Wait::Unbounded), server);
+    lock.unwrap().unwrap().lease().is_lost()
+}
+
+#[tokio::test(start_paused = true)]
+async fn p13_a_reader_in_a_long_queue_keeps_its_lock_if_admitting_the_others_blocks_the_server() {
+    // The second is long enough for a heartbeat to time out.
+    for busy_for in [0, 1800].map(Duration::from_millis) {
+        assert!(
+            !reader_loses_its_grant(5000, busy_for).await,
+            "{busy_for:?}"
+        );
+        assert!(
+            reader_loses_its_grant(100, busy_for).await,
+            "in a short queue, a reader should accept its grant as it is"
+        );
+    }
 }

@@ -159,6 +159,7 @@ impl KeyAccess<'_> {
                 first_arrival: head.map_or(0, |head| head.arrived.nanos()),
                 ttl: self.entry.first_expiry(self.now),
                 holder: self.holder_uuid(),
+                queue_length: (claim.kind == Kind::Reader).then_some(self.entry.queue.len() as u64),
                 push_support: PushSupport::All,
             }));
         };

@@ -149,7 +149,7 @@ impl Server {
                 Value::Int(is_first),
                 Value::Int(ttl),
                 Value::Int(arrived),
-                holder @ ..,
+                last_items @ ..,
             ] => {
                 if claim.kind == Kind::Mutex {
                     self.ensure_not_a_counter(&claim.key, timeout).await?;
@@ -159,7 +159,11 @@ impl Server {
                     first: *is_first == 1,
                     first_arrival: arrived.unsigned_abs(),
                     ttl: remaining(*ttl),
-                    holder: holder_uuid(holder),
+                    holder: holder_uuid(last_items),
+                    queue_length: match last_items {
+                        [Value::Int(length)] => Some(length.unsigned_abs()),
+                        _ => None,
+                    },
                     push_support: self.push_support(connection, claim.kind),
                 }))
             }
