@@ -16,7 +16,7 @@ use crate::primitive::Primitive;
 use crate::protection::Protection;
 use crate::worker::Arguments;
 
-/// How long a process runs before its resource usage is measured. Startup can be slow on a busy
+/// How long a process works before its resource usage is measured. Startup can be slow on a busy
 /// machine.
 const WARM_UP: Duration = Duration::from_secs(2);
 
@@ -39,6 +39,7 @@ struct Lane {
     ports: Vec<u16>,
     lives: usize,
     child: Option<(Child, ChildStdin)>,
+    /// When the process first reported anything. During a fault, it can take seconds to connect.
     began: Option<Instant>,
     reader: Option<JoinHandle<()>>,
     /// The current process's resource usage at its first and latest measurements.
@@ -218,7 +219,7 @@ impl Workers {
                 ));
             };
             lane.child = Some((child, input));
-            lane.began = Some(Instant::now());
+            lane.began = None;
             lane.first_and_last_usage = None;
             let life = lane.lives;
             lane.lives += 1;
@@ -230,7 +231,11 @@ impl Workers {
                     });
                     record.lives.len() - 1
                 });
-                for line in BufReader::new(output).lines().map_while(Result::ok) {
+                let mut lines = BufReader::new(output).lines().peekable();
+                if lines.peek().is_some() {
+                    workers.in_lane(number, |lane| lane.began = Some(Instant::now()));
+                }
+                for line in lines.map_while(Result::ok) {
                     workers.history.apply_line(number, life, &line);
                 }
                 let child = workers.in_lane(number, |lane| lane.child.take());
