@@ -338,9 +338,12 @@ impl LockGuard {
     /// `i64` that SQL drivers expect never fails. A double can also represent it exactly.
     ///
     /// Tokens follow real-time order: if one acquisition completes before another starts, the first
-    /// has the smaller token. This remains true if Redis loses its data, to within the accuracy of
-    /// the clients' wall clocks. Note that tokens run ahead of the clock if a process hands the
-    /// lock between its own tasks more than a million times per second.
+    /// has the smaller token. If Redis loses its data or the counter expires, this [depends on the
+    /// clients' clocks](crate::guide::promises#p8-fencing).
+    ///
+    /// The exception is a loss that has not been noticed yet, for example after `force_release`.
+    /// The lease can then still be [handed over](crate::Lock::handover_for) to another task, with a
+    /// smaller token than the new holder's. A database that has seen the larger token rejects it.
     ///
     /// # Shared locks
     ///
@@ -572,7 +575,7 @@ impl LockGuard {
     /// already be committed.
     ///
     /// A loss can go undetected in two cases: when the release has to be retried, and when the lock
-    /// is handed directly to another task in this process without contacting Redis.
+    /// is [handed over](crate::Lock::handover_for) to another task without contacting Redis.
     ///
     /// # Cancel safety
     ///
@@ -585,10 +588,9 @@ impl LockGuard {
     /// guard already knows about the loss, this method returns immediately.
     ///
     /// Returns [`Error::Unavailable`] or [`Error::Refused`] if Redis did not send a usable reply.
-    /// In that case, the lock may or may not have been released. The watchdog keeps retrying in the
-    /// background, and at worst the key expires after its TTL. On a quorum, a failed server can
-    /// delay the call by one [`command_timeout`](crate::Builder::command_timeout), but causes no
-    /// error if a majority is without the key and none of those servers had lost it.
+    /// In that case, the lock may or may not have been released, and the watchdog keeps retrying in
+    /// the background. At worst, the key expires after its TTL, or at the end of a longer
+    /// [extension](Self::extend) or [`hold_at_least`](crate::Lock::hold_at_least) period.
     ///
     /// # Panics
     ///
@@ -728,8 +730,9 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`unlock`](Self::unlock). After an error, the lock stays taken
-    /// for at most the TTL or `time`, whichever is longer.
+    /// Returns the same errors as [`unlock`](Self::unlock). After an error, the cooldown may not
+    /// apply. The lock then stays taken for at most the TTL or `time`, whichever is longer, unless
+    /// an [extension](Self::extend) or `hold_at_least` ends later.
     ///
     /// # Panics
     ///
@@ -772,8 +775,7 @@ impl LockGuard {
     ///
     /// A single Lua script checks the lock and runs the commands, so the two steps are atomic. If
     /// your process was paused until after its lease expired, nothing is written, even if the guard
-    /// has not noticed the loss yet. This takes one round trip, or two if the process has not heard
-    /// from the server in the last second.
+    /// has not noticed the loss yet. This takes one round trip, or two on an idle connection.
     ///
     /// The return value is the same as for `pipeline.query_async`, and `ignore()` and
     /// `ignore_errors()` work as usual. Calling `atomic()` makes no difference. As in a Redis

@@ -256,7 +256,7 @@ impl Builder {
         Self(self.0.auto_renew(renew))
     }
 
-    /// Sets the default for how long a lock can be handed directly between waiters in this process.
+    /// Sets the default for how long a lock can be handed directly between this locker's waiters.
     ///
     /// See [`Builder::handover_for`](crate::Builder::handover_for) for details.
     ///

@@ -117,7 +117,7 @@ impl Campaign {
 }
 
 impl Term {
-    /// Returns this term's fencing token, which is greater than the token of any earlier term.
+    /// Returns this term's fencing token, which normally increases with every term.
     ///
     /// See [`Term::fencing_token`](crate::Term::fencing_token) for details.
     #[must_use]

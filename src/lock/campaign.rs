@@ -425,8 +425,8 @@ impl Campaign {
     /// # Errors
     ///
     /// Returns [`Error::Unavailable`] or [`Error::Refused`] if Redis did not send a usable reply to
-    /// the release. The campaign still ends. The watchdog keeps retrying the release, and at worst
-    /// the key expires after its TTL.
+    /// the release. The campaign still ends, and the watchdog keeps retrying the release, as it
+    /// does for [`LockGuard::unlock`].
     ///
     /// Returns [`Error::Invalid`] if the process has forked. It is not an error if the term had
     /// already been lost.
@@ -545,8 +545,8 @@ impl SharedStatus {
 }
 
 impl Term {
-    /// Returns this term's fencing token, which increases with every term, regardless of which
-    /// candidate is elected. See [`LockGuard::fencing_token`].
+    /// Returns this term's fencing token, which normally increases with every term, regardless of
+    /// which candidate is elected. See [`LockGuard::fencing_token`].
     #[must_use]
     pub fn fencing_token(&self) -> u64 {
         self.lease.fence()

@@ -78,7 +78,7 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// | [`renew_every`](Self::renew_every) | ttl/3 | how often the watchdog renews the lease |
 /// | [`max_hold`](Self::max_hold) | none | the maximum time a guard can hold the lock |
 /// | [`auto_renew`](Self::auto_renew) | `true` | whether the watchdog renews the lease |
-/// | [`handover_for`](Self::handover_for) | 10 ms | how long a process hands the lock between its own tasks before checking for waiters in other processes |
+/// | [`handover_for`](Self::handover_for) | 10 ms | how long a locker hands the lock between its own tasks before checking for other waiters |
 /// | [`wait_limit`](Self::wait_limit) | none | how long `lock` and `run` wait for a lock that is taken |
 /// | [`outage_limit`](Self::outage_limit) | 10 s | how long to keep retrying while Redis is unreachable |
 /// | [`hold_at_least`](Self::hold_at_least) | none | the minimum time the lock stays taken, even if it is released earlier |
@@ -86,9 +86,9 @@ const MAX_NAME_WARNINGS: usize = 10;
 ///
 /// # Waiting
 ///
-/// Locks are fair: processes take turns, and each serves its own tasks in FIFO order. There is no
-/// single order across the tasks of all processes. Waiters are notified when it is their turn
-/// rather than having to poll. The guide explains [how waiting
+/// Locks are fair: lockers take turns, and each serves its own tasks in FIFO order. There is no
+/// single order across all tasks, and on a quorum, the order is best effort. Waiters are notified
+/// when it is their turn rather than having to poll. The guide explains [how waiting
 /// works](crate::guide::primitives#waiting), and [what each operation
 /// costs](crate::guide::primitives#what-it-costs).
 ///
@@ -127,9 +127,9 @@ impl Lock {
     ///
     /// # Cancel safety
     ///
-    /// Cancelling this call makes you lose your place in the queue, although the next waiter in this
-    /// process can [inherit it](crate::guide::primitives#busy-locks). It does not leave a key behind,
-    /// because any request that was already sent is undone in the background, or finished by that waiter.
+    /// Cancelling this call makes you lose your place in the queue, although this locker's next
+    /// waiter can [inherit it](crate::guide::primitives#busy-locks). It [does not leave a key
+    /// behind](crate::guide::promises#p10-no-leak).
     ///
     /// If you stop polling the future without dropping it, other waiters are only delayed for a
     /// limited time. The delay is one TTL if Redis had already granted the lock to this call.
@@ -183,15 +183,10 @@ impl Lock {
     /// done.
     ///
     /// While Redis is unreachable, this method retries for up to
-    /// [`outage_limit`](Self::outage_limit). In two cases, it returns immediately without
-    /// contacting Redis:
-    ///
-    /// * If this process already holds the same mutex or writer, it returns `None`, even during an
-    ///   outage. A guard that has just been dropped does not count as a holder, because its release
-    ///   is sent first.
-    /// * If another call in this process is trying to acquire the same mutex or writer, it also
-    ///   returns `None`, unless that call is retrying after a failed request. It then fails with
-    ///   [`Error::Unavailable`].
+    /// [`outage_limit`](Self::outage_limit). However, it does not contact Redis if this locker or
+    /// one of its clones holds the same mutex or writer, or is already trying to acquire it. It
+    /// then returns `None` immediately, or [`Error::Unavailable`] if that other call is retrying
+    /// after a failed request. A guard that has just been dropped does not count as a holder.
     ///
     /// If you keep getting `None`, use [`holder`](Self::holder) to find out who has the lock.
     /// Another program may have set the key without a TTL.
@@ -285,8 +280,9 @@ impl Lock {
     /// Acquires the lock, runs `routine` while holding it, and then releases it.
     ///
     /// If the lease is lost, `routine` is cancelled, as it is by [`LockGuard::run_until_lost`].
-    /// Otherwise, this method waits for the release to complete. If Redis does not respond to the
-    /// release, the failure is logged with `tracing`, and the output of `routine` is still returned.
+    /// Otherwise, this method waits for the release to complete. If the release fails, you still
+    /// get the output of `routine`. The watchdog retries the release in the background, and logs
+    /// `release_unconfirmed` if it gives up.
     ///
     /// # Cancel safety
     ///
@@ -634,13 +630,13 @@ impl Lock {
         self
     }
 
-    /// Sets how long this process may hand the lock between its own tasks before checking whether
-    /// another process is waiting.
+    /// Sets how long this locker may hand the lock between its own tasks before checking whether
+    /// another locker is waiting.
     ///
-    /// At the end of this window, the lock goes to the next waiting process. If there is none, this
-    /// process keeps the lock and starts a new window. On a quorum, a window also ends after 100
-    /// holders, and the lock is always released when a window ends. The guide explains how to
-    /// [choose a window for a busy lock](crate::guide::primitives#busy-locks).
+    /// At the end of this window, the lock goes to the next waiting locker. If there is none, a new
+    /// window starts. The guide explains how to [choose a window for a busy
+    /// lock](crate::guide::primitives#busy-locks). On a quorum, a window also ends after 100
+    /// holders.
     ///
     /// A lease is only handed to a task that uses the same TTL, `renew_every` and
     /// [`owner`](Self::owner). Each holder still gets its own fencing token, `lost` token and
@@ -713,10 +709,9 @@ impl Lock {
     /// This also limits how long [`LockGuard::renew`](crate::LockGuard::renew), `extend` and
     /// `downgrade` retry.
     ///
-    /// The limit is measured from the first request that goes unanswered. It does not include time
-    /// during which the future is not polled or the process is suspended. If several tasks in a
-    /// process are waiting for the same lock, each one fails when it reaches its own limit. The
-    /// default is 10 seconds.
+    /// Each call has its own limit, which is measured from the first request that goes unanswered.
+    /// It does not include time during which the future is not polled or the process is suspended.
+    /// The default is 10 seconds.
     ///
     /// # Examples
     ///
@@ -745,7 +740,7 @@ impl Lock {
     /// The time is measured from when the lock is acquired, and may be longer than the TTL. It
     /// applies whether you unlock the guard, drop it or [`close`](crate::Locker::close) the locker.
     /// None of these wait for the time to elapse. The next waiter gets the lock once it has
-    /// elapsed, and the lock is never handed directly to another task in this process.
+    /// elapsed, and the lock is never [handed over](Self::handover_for) directly to another task.
     /// [`force_release`](Self::force_release) frees the lock early.
     ///
     /// The lock also stays taken if the job fails or is cancelled, for example in a shutdown, so no
@@ -789,10 +784,9 @@ impl Lock {
     /// leader's address or a job ID. It has no effect on who can acquire or release the lock. The
     /// label must be 1 to 256 bytes long and must not contain control characters.
     ///
-    /// Tasks in one process keep their place in the queue regardless of their labels. However,
-    /// passing the lock to a task with a different label requires a round trip to Redis (see
-    /// [`handover_for`](Self::handover_for)). An [adopted](crate::Locker::adopt) lease takes the
-    /// label of the locker that adopts it.
+    /// The label does not affect the order of waiters, but a lock is only [handed
+    /// over](Self::handover_for) directly between tasks with the same label. An
+    /// [adopted](crate::Locker::adopt) lease takes the label of the locker that adopts it.
     ///
     /// # Examples
     ///

@@ -101,7 +101,7 @@ impl Watch {
     /// state, and you may miss a holder that released the lock quickly.
     ///
     /// A [downgrade](crate::LockGuard::downgrade) counts as a change. Renewals and changes to the
-    /// waiters do not. Neither does a [handover](Lock::handover_for) within a process, because the
+    /// waiters do not. Neither does a [handover](Lock::handover_for) within a locker, because the
     /// value and the owner stay the same.
     ///
     /// The TTLs and waiters in the result are a snapshot from when the change was seen. Call

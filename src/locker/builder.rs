@@ -507,7 +507,7 @@ impl Builder {
         self
     }
 
-    /// Sets the default for how long a lock can be handed directly between waiters in this process.
+    /// Sets the default for how long a lock can be handed directly between this locker's waiters.
     ///
     /// See [`Lock::handover_for`](crate::Lock::handover_for) for details.
     ///

@@ -185,13 +185,12 @@ pub struct Holders {
     pub holders: Vec<Holder>,
     /// The number of live waiters in the Redis queue.
     ///
-    /// This does not include tasks that are still queued inside their own process. For a mutex or a
-    /// writer, each process has at most one waiter in Redis. For permits, it has at most as many as
-    /// could hold their permits at the same time. Readers are always counted, unless they are
-    /// behind a writer that is still queued inside their process.
+    /// This does not include tasks that are still [queued inside their
+    /// locker](crate::guide::primitives#waiting). For a mutex or a writer, each locker has at most
+    /// one waiter in Redis. For permits, it has at most as many as could hold their permits at the
+    /// same time.
     ///
-    /// On a quorum, the count comes from the server that stores the queue. If a majority of the
-    /// servers reply before that one does, no waiters are reported.
+    /// On a quorum, the count can be zero if the server that stores the queue is slow to reply.
     pub waiting: u64,
     /// The waiters counted by [`waiting`](Self::waiting), in queue order. Only the first 1,000 are
     /// listed, or the first 100 if this value came from a [`Watch`](crate::Watch).
@@ -215,10 +214,9 @@ pub struct Holders {
 pub struct Waiter {
     /// The waiter's owner label. See [`Holder::owner`].
     pub owner: Option<String>,
-    /// The time at which the waiter joined the Redis queue, according to the server's clock. It may
-    /// have been waiting inside its own process before that. If it inherited the place of a call
-    /// that gave up, this time can be as early as the start of its own call. This is `None` if
-    /// another program has stored something other than a timestamp in the queue.
+    /// The time at which the waiter joined the Redis queue, according to the server's clock. This
+    /// may not include the time that it waited inside its own locker. It is `None` if another
+    /// program has stored something other than a timestamp in the queue.
     pub since: Option<SystemTime>,
 }
 
