@@ -128,9 +128,8 @@ pub enum Error {
     /// The server may still have executed the request. If that set a key, the key is removed in the
     /// background or expires after its TTL.
     ///
-    /// You can also get this error right after a sudden increase in network latency, if the call's
-    /// time limit is shorter than the new round-trip time. This stops once the locker has measured
-    /// a reply at the new latency.
+    /// A call with a short time limit can also get this error right after a sudden increase in
+    /// network latency.
     ///
     /// This error is also returned if the process has run out of the threads or file descriptors
     /// that it needs to create a locker or to connect. The error's source says so.
@@ -407,10 +406,9 @@ impl fmt::Display for LostReason {
 /// This type dereferences to the underlying error, which you can downcast to a concrete type such
 /// as [`redis::RedisError`](crate::redis::RedisError). Clones share the same error.
 ///
-/// If the message of that error contains control characters, for example from a lock name, the
-/// `Cause` prints them escaped, and [`source()`](std::error::Error::source) returns an error with
-/// the escaped message in place of the original. A `RedisError` whose message is longer than 8 KiB
-/// is abbreviated in the same way. Errors returned by your own functions, such as a
+/// To be safe to log, a message is escaped if it contains control characters, and abbreviated if it
+/// is very long. [`source()`](std::error::Error::source) then returns a substitute for the original
+/// error, so downcast the `Cause` instead. Errors returned by your own functions, such as a
 /// [credentials provider](crate::Builder::credentials), are passed on unchanged.
 ///
 /// # Examples

@@ -487,8 +487,7 @@ impl LockGuard {
     /// # Cancel safety
     ///
     /// If the call is cancelled, the guard may or may not have been downgraded, and it is safe to
-    /// call this method again. Either way, the lease will no longer be handed directly to another
-    /// writer in this process.
+    /// call this method again.
     ///
     /// # Errors
     ///
@@ -708,19 +707,16 @@ impl LockGuard {
     /// one email per minute across all of your hosts. The lease is no longer renewed, and the
     /// process does not have to keep running.
     ///
-    /// The next waiter gets the lock once `time` has elapsed, or up to a second later if a waiter
-    /// ahead of it has given up. [`force_release`](crate::Lock::force_release) frees the lock
-    /// early.
+    /// The next waiter gets the lock once `time` has elapsed, or up to a second later.
+    /// [`force_release`](crate::Lock::force_release) frees the lock early.
     ///
     /// `time` can be any duration, including one that is shorter than the TTL. Passing zero is
     /// equivalent to calling [`unlock`](Self::unlock). If the lock's
     /// [`hold_at_least`](crate::Lock::hold_at_least) period ends later, the lock stays taken until
     /// then.
     ///
-    /// A renewal that was cancelled or went unanswered can reach Redis after this call and extend
-    /// the lock. The locker corrects this by releasing the lock once `time` has elapsed. If the
-    /// locker has been dropped by then, the lock may stay taken for one TTL after that renewal, or
-    /// until the end of an [extension](Self::extend).
+    /// If you drop the locker before `time` has elapsed, a delayed renewal can keep the lock taken
+    /// for another TTL, or until the end of an [extension](Self::extend).
     ///
     /// # Cancel safety
     ///
@@ -818,9 +814,8 @@ impl LockGuard {
     ///   converting them to an integer fails.
     /// * Replies use the RESP2 format. You will only notice this if you ask for a `redis::Value`.
     /// * Commands that are not allowed in scripts, such as `SUBSCRIBE`, fail.
-    /// * Use the commands that do not block, such as `LPOP` instead of `BLPOP`, and `XREAD` without
-    ///   `BLOCK`. On Redis 6.2 and 7.0, `BLPOP` fails, and `XREAD` with `BLOCK` also fails on 7.2.
-    ///   Servers that accept them return without blocking.
+    /// * Blocking commands fail or return immediately, depending on the server. Use `LPOP` instead
+    ///   of `BLPOP`, and `XREAD` without `BLOCK`.
     ///
     /// # Cancel safety
     ///

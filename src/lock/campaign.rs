@@ -112,10 +112,9 @@ const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 /// another one has been elected, and Redis can lose the lock in a failover. If that could cause
 /// damage, have your database check the [`fencing_token`](Term::fencing_token).
 ///
-/// A locker can run thousands of campaigns. To keep them from delaying renewals, campaigns and
-/// watches are limited to a total of 64 requests in flight. Each follower sends one heartbeat per
-/// second. If the locker cannot keep up with that, followers lose their place in the queue and take
-/// longer to be elected.
+/// A locker can run thousands of campaigns without delaying its renewals. Each follower sends one
+/// heartbeat per second. If the locker cannot keep up with that, followers lose their place in the
+/// queue and take longer to be elected.
 #[doc(alias = "election", alias = "leader")]
 #[must_use = "dropping the campaign ends it: bind it to a name"]
 pub struct Campaign {

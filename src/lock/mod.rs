@@ -131,10 +131,9 @@ impl Lock {
     /// waiter can [inherit it](crate::guide::primitives#busy-locks). It [does not leave a key
     /// behind](crate::guide::promises#p10-no-leak).
     ///
-    /// If you stop polling the future without dropping it, other waiters are only delayed for a
-    /// limited time. The delay is one TTL if Redis had already granted the lock to this call.
-    /// Otherwise, it is at most 1.5 s, or 3 s for a reader or permits. The next waiter then takes
-    /// over, and this call rejoins the queue the next time it is polled.
+    /// If you stop polling the future without dropping it, it delays other waiters by up to 3 s, or
+    /// by one TTL if it had already been granted the lock. It rejoins the queue when it is polled
+    /// again.
     ///
     /// # Errors
     ///
@@ -193,20 +192,11 @@ impl Lock {
     ///
     /// # Timing on a quorum
     ///
-    /// A lock that is held is refused in one round trip, or in two if a server has a key that is
-    /// not the holder's. If several callers ask for a free lock at the same time, they can split
-    /// the vote of a [quorum](crate::Locker::quorum):
-    ///
-    /// * The callers that lose return `None` after two to three round trips, or a few more if a
-    ///   server is silent. They pause for one round trip, so that a caller that polls does not get
-    ///   in the winner's way.
-    /// * The winner keeps asking until the others have released their votes. This usually takes two
-    ///   to three round trips if they only try once, and can take dozens if many hosts poll for the
-    ///   lock. In that case, prefer [`lock`](Self::lock), which waits in a fair queue.
-    /// * While a server is down, a call can wait for half a second for a caller that has a short
-    ///   time limit. It waits for up to 2 s if the key of a crashed caller or of a later holder
-    ///   prevents a majority, or for up to [`command_timeout`](crate::Builder::command_timeout) if
-    ///   a server stops responding during the call.
+    /// Callers that ask for a free lock at the same time can split the vote of a
+    /// [quorum](crate::Locker::quorum). Choosing the winner normally takes a few round trips, but
+    /// can take seconds if a server or another caller has failed. It also gets slower as more hosts
+    /// poll for the lock, so prefer [`lock`](Self::lock) with a [`wait_limit`](Self::wait_limit) to
+    /// calling this method in a loop.
     ///
     /// # Errors
     ///
@@ -234,21 +224,15 @@ impl Lock {
     /// not warn you. To get an error instead, use `lock.wait_limit(limit).lock().await?`. See
     /// [`wait_limit`](Self::wait_limit).
     ///
-    /// You can pass any duration, including [`Duration::MAX`] to wait forever. If the call times
-    /// out while a connection is still being opened, that connection is kept for the next call.
+    /// You can pass any duration, including [`Duration::MAX`] to wait forever.
     ///
     /// # Timing
     ///
     /// `limit` is not a hard deadline. When it elapses, this method makes one last attempt and
     /// waits up to 100 ms for the reply, or up to 500 ms if the server has high latency. It can
-    /// take even longer if:
-    ///
-    /// * The process was paused during the call.
-    /// * The request is queued behind many others. See
-    ///   [`command_timeout`](crate::Builder::command_timeout).
-    /// * The lock is contended on a quorum. A round of voting that has started is finished first,
-    ///   which can take a second if the servers have high latency. After a split vote, the last
-    ///   attempt also [takes as long as `try_lock` does](Self::try_lock).
+    /// take seconds longer if the process is paused, the request is [queued behind many
+    /// others](crate::Builder::command_timeout), or the lock is [contended on a
+    /// quorum](Self::try_lock).
     ///
     /// If you need a stricter limit, wrap the call in [`tokio::time::timeout`]. On a
     /// [busy lock](crate::guide::primitives#busy-locks), that can keep every call from being served.
@@ -430,10 +414,8 @@ impl Lock {
     /// on a quorum. Until that guard [notices the
     /// loss](crate::guide::failures#how-soon-a-loss-is-noticed), there can be two holders.
     ///
-    /// On a quorum, call [`holder`](Self::holder) afterwards to confirm that the lock was released.
-    /// If another process tries to acquire the lock before this call has reached every server, the
-    /// holder may restore its key. If the call only reaches a minority of the servers, the holder
-    /// keeps the lock but stops repairing missing copies of its key.
+    /// On a quorum, the holder can keep or restore its keys, so call [`holder`](Self::holder)
+    /// afterwards to confirm that the lock was released.
     ///
     /// # Cancel safety
     ///
@@ -608,10 +590,8 @@ impl Lock {
     /// If this is `false`, the lease is lost when its TTL runs out, unless you call
     /// [`LockGuard::renew`](crate::LockGuard::renew) yourself. The default is `true`.
     ///
-    /// Redis normally grants a lock to a waiter for at most 3 s. Without automatic renewal, the
-    /// call extends such a lease to the TTL before it returns. If that request fails, the watchdog
-    /// repeats it in the background. Until it succeeds, [`remaining`](crate::LockGuard::remaining)
-    /// reports the shorter time, and an outage that outlasts it ends the lease.
+    /// If Redis fails just as a waiter gets the lock, the lease can start with 3 s or less instead
+    /// of the full TTL. Check [`remaining`](crate::LockGuard::remaining) before a long step.
     ///
     /// # Examples
     ///

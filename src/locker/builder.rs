@@ -149,20 +149,17 @@ impl Builder {
 
     /// Sets the timeout for a single Redis command.
     ///
-    /// A command that times out is retried when possible. The watchdog's renewals time out sooner
-    /// if a third of the remaining lease is shorter. After a timeout, the watchdog also sends a
-    /// renewal that waits much longer, so a held lease
-    /// [survives a slow server](crate::guide::failures#redis-is-slow). Your own calls do not, so
-    /// choose a timeout that is longer than your usual round trip. On a quorum, the timeout for
-    /// acquiring a lock is capped at a quarter of its TTL.
+    /// Choose a timeout that is longer than your usual round trip. A command that times out is
+    /// retried when possible. A held lease [survives slower
+    /// replies](crate::guide::failures#redis-is-slow), but your own calls do not. On a quorum, the
+    /// timeout for acquiring a lock is capped at a quarter of its TTL.
     ///
     /// If you raise the timeout because of a slow link to a Sentinel deployment,
     /// [also wait for replicas](crate::guide::failures#the-old-master-keeps-renewing).
     ///
-    /// Opening a connection takes several round trips, so it is allowed 5 seconds even if this
-    /// timeout is shorter. A command is also given extra time when the delay is not the server's
-    /// fault. This happens after the process has been paused, and when the command is queued behind
-    /// other commands whose replies are still arriving, which adds up to 5 seconds.
+    /// Opening a connection is allowed 5 seconds even if this timeout is shorter. A command also
+    /// gets extra time after the process has been paused, and up to 5 seconds more while it is
+    /// queued behind commands whose replies are still arriving.
     ///
     /// The timeout must be between 1 ms and 24 hours. The default is 1 second.
     ///
@@ -207,11 +204,9 @@ impl Builder {
     /// the context of the runtime that owns the connection. This is either the caller's runtime or
     /// the watchdog's, which has I/O and time enabled.
     ///
-    /// Open connections are not reauthenticated. If the server closes a connection when its token
-    /// expires, the locker reconnects with a new token, and keeps its leases if that succeeds
-    /// before they expire. The locker also replaces a connection that is no longer logged in. If
-    /// the user loses a permission that locks require, the connection is replaced at most once per
-    /// second.
+    /// Open connections are not reauthenticated. If the server closes or logs out a connection when
+    /// its token expires, the locker reconnects with a new token, and keeps its leases if that
+    /// succeeds before they expire.
     ///
     /// All servers in a quorum or a cluster receive the same credentials. With Sentinel, the
     /// function provides the credentials for the master, and each sentinel's credentials come from
@@ -314,9 +309,7 @@ impl Builder {
     ///
     /// Each acquire and renewal takes a second round trip to the master, plus a round trip from the
     /// master to its replicas. The same applies to `adopt`, `into_lease`, `downgrade`, `commit`,
-    /// and releases that leave the lock taken (`unlock_after` and `hold_at_least`). A commit also
-    /// counts as a change to the lock's key, which causes the watchdog and any watches to read the
-    /// key again.
+    /// and releases that leave the lock taken (`unlock_after` and `hold_at_least`).
     ///
     /// # When replicas do not confirm
     ///
@@ -326,23 +319,19 @@ impl Builder {
     ///
     /// * An acquire is retried for up to [`outage_limit`](crate::Lock::outage_limit). It then fails
     ///   with [`Error::Unavailable`], with a source such as "only 1 of 2 replicas confirmed". Other
-    ///   callers see the lock as taken for up to about 3 s. After that, the call releases the key
-    ///   and tries again once the replicas are confirming writes.
+    ///   callers see the lock as taken for up to about 3 s.
     /// * A renewal is retried for as long as the lease lasts. If the lease expires first, the lock
     ///   is lost.
     /// * A `commit` fails with [`Error::Unavailable`]. Its commands have run, but a failover may
     ///   undo them.
-    /// * A request may have to wait for the pending `WAIT`s of other requests before it waits for
-    ///   its own. This can make a call exceed its time limit, by about 1 s with the default
-    ///   timeout.
+    /// * A call can exceed its time limit, by about 1 s with the default timeout.
     ///
     /// # Errors
     ///
     /// Connecting fails with [`Error::Refused`] if `WAIT` is not allowed by the user's ACL, the
-    /// server or a proxy. It also fails if a proxy fakes the reply to `WAIT`, which every new
-    /// connection tests with an extra round trip and a pause of a few milliseconds. Having too few
-    /// replicas does not make connecting fail. This setting cannot be used with a quorum, where
-    /// connecting fails with [`Error::Invalid`].
+    /// server or a proxy, or if a proxy is found to fake its reply. Having too few replicas does
+    /// not make connecting fail. This setting cannot be used with a quorum, where connecting fails
+    /// with [`Error::Invalid`].
     ///
     /// # Examples
     ///
@@ -418,7 +407,6 @@ impl Builder {
     ///   from before the restart has expired.
     /// * The other masters in a cluster keep granting their locks, and the other servers in a
     ///   quorum keep voting.
-    /// * A cluster master that is demoted can keep callers waiting until its grace period ends.
     ///
     /// # Errors
     ///

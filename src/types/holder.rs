@@ -43,22 +43,15 @@ pub struct Holder {
     /// The time at which Redis granted the mutex to this holder, according to the server's clock.
     /// This is accurate to within two seconds.
     ///
-    /// Redis does not store this time, so it is derived from the fencing counter. It is `None` when
-    /// that is not possible:
+    /// The time is derived from the fencing counter, so use it only for diagnostics. It is `None`
+    /// for shared locks, for programs that do not use redlease, and whenever the counter does not
+    /// show it. For example, the lock may have been held for longer than
+    /// [`fencing_counter_ttl`](crate::Builder::fencing_counter_ttl), or the holder may have another
+    /// value for that setting or a clock that is ahead.
     ///
-    /// * The holder is a reader, a writer, a permit holder or a program that does not use redlease.
-    /// * The lock has been held for longer than
-    ///   [`fencing_counter_ttl`](crate::Builder::fencing_counter_ttl) (one hour by default), or the
-    ///   holder's locker uses a different `fencing_counter_ttl` than yours.
-    /// * The counter is inconsistent with the server's clock, for example because a client's clock
-    ///   is ahead.
-    /// * The lock is on a quorum, and one of the servers that replied only got the key later, when
-    ///   it was repaired.
-    ///
-    /// This time is reset when a lease is transferred with `into_lease` and when it is adopted. It
-    /// is also reset at the start of each [handover window](crate::Lock::handover_for), but not by
-    /// handovers within a window, which Redis does not see. Reading it twice for the same grant can
-    /// give results that differ by about a millisecond.
+    /// The time is reset when a lease is transferred or adopted, and at the start of each [handover
+    /// window](crate::Lock::handover_for). It can vary slightly between calls, so compare the
+    /// [`value`](Self::value) to recognize a holder.
     pub since: Option<SystemTime>,
 }
 
