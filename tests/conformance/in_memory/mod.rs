@@ -3,6 +3,7 @@
 mod any_ttl;
 mod faults;
 mod jobs;
+mod patterns;
 mod paused_time;
 mod processes;
 mod progress;

@@ -1,0 +1,93 @@
+//! Edge cases of the recipes in `docs/patterns.md`. The page's own tests show their ordinary use.
+
+const PAGE: &str = include_str!("../../../docs/patterns.md");
+
+#[test]
+fn the_tested_recipes_are_the_ones_in_the_guide() {
+    for recipe in [
+        include_str!("../../guide/serve_as_leader.rs"),
+        include_str!("../../guide/fill_cache.rs"),
+    ] {
+        assert!(
+            PAGE.contains(recipe),
+            "copy the recipe from docs/patterns.md to tests/guide: {recipe}"
+        );
+    }
+}
+
+mod leader {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use redlease::{Campaign, CancellationToken, Error, InMemory, Term};
+    use tokio::time::sleep;
+
+    include!("../../guide/serve_as_leader.rs");
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn steps_that_never_wait_stop_with_the_term() -> Result<(), Error> {
+        let campaign = Arc::new(
+            InMemory::new()
+                .locker()
+                .mutex("lock:leader")
+                .auto_renew(false)
+                .campaign(),
+        );
+        let step = async |term: &Term| {
+            assert!(!term.has_ended());
+            campaign.step_down();
+        };
+        let service = serve(campaign.clone(), CancellationToken::new(), step);
+        tokio::time::timeout(SECOND, service)
+            .await
+            .unwrap_or(Ok(()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_work_resumes_after_a_long_outage() {
+        let store = InMemory::new();
+        let campaign = Arc::new(
+            store
+                .locker()
+                .mutex("lock:leader")
+                .auto_renew(false)
+                .campaign(),
+        );
+        tokio::spawn(serve(
+            campaign.clone(),
+            CancellationToken::new(),
+            async |_| sleep(SECOND).await,
+        ));
+        for is_available in [true, false, true] {
+            store.set_available(is_available);
+            sleep(60 * SECOND).await;
+            assert_eq!(campaign.is_leader(), is_available);
+        }
+    }
+}
+
+mod cache {
+    use std::error::Error;
+    use std::sync::OnceLock;
+    use std::time::Duration;
+
+    use redlease::{InMemory, Lock};
+    use tokio::time::{Instant, sleep};
+
+    include!("../../guide/fill_cache.rs");
+
+    #[tokio::test(start_paused = true)]
+    async fn waiters_give_up_while_the_origin_is_down() {
+        let (store, cache, start) = (InMemory::new(), OnceLock::new(), Instant::now());
+        let load = async || {
+            sleep(Duration::from_secs(30)).await;
+            Err("the origin timed out".into())
+        };
+        let caller = || get(store.locker().mutex("lock:prices"), &cache, &load);
+        let (a, b, c) = tokio::join!(caller(), caller(), caller());
+        assert!(a.is_err() && b.is_err() && c.is_err());
+        assert!(start.elapsed() < Duration::from_secs(60)); // 90 s without the `wait_limit`
+    }
+}
