@@ -155,10 +155,11 @@ pub(super) async fn wait_for_turn<'a>(
                 break (local, silent_since.unwrap_or_else(Instant::now));
             }
             NextStep::Hold(held) => {
+                let has_stalled = core.table.has_stalled(&held);
                 let lock = local.take(held);
-                // If the lease ended before this future was polled, release it and start waiting
-                // again. That fails if the locker was closed.
-                if !lock.lease().is_lost() {
+                // If the lease ended or nearly ran out before this future was polled, release it and
+                // start waiting again. That fails if the locker was closed.
+                if !has_stalled && !lock.lease().is_lost() {
                     report_handed_over(&lock, HandoverPath::Process);
                     return Ok(TurnOutcome::Hold(lock));
                 }

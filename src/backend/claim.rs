@@ -17,6 +17,11 @@ use crate::types::timing::{MAX_WAITER_TTL, MIN_WAITER_TTL};
 use crate::types::value::parse_label;
 use crate::util::clock::Moment;
 
+/// A lease is about to expire if it has less than both this time and this fraction of its TTL left.
+/// Higher limits would refuse the ordinary grants of a link with a round trip of 0.8 s.
+const MIN_LEASE: Duration = Duration::from_millis(300);
+const MIN_LEASE_DIVISOR: u32 = 6;
+
 /// A contender's request for a lock, together with the state of that request. The key, value, kind
 /// and TTL never change between the first attempt and the release.
 #[derive(Debug)]
@@ -39,6 +44,8 @@ pub(crate) struct Claim {
     /// The deadline of the lease that a release granted to this claim, or to a claim that shares
     /// its lease, in clock nanoseconds, or 0.
     granted_until: AtomicU64,
+    /// Set if the last reply granted a lease that had expired or was about to.
+    had_late_reply: AtomicBool,
     /// Set once the claim has had a lease, after which it never asks for the lock again.
     was_held: AtomicBool,
     /// Set if a request to downgrade this writer to a reader may have been sent.
@@ -66,6 +73,7 @@ impl Claim {
             owed_until: AtomicU64::new(0),
             min_hold_until: AtomicU64::new(0),
             granted_until: AtomicU64::new(0),
+            had_late_reply: AtomicBool::new(false),
             was_held: AtomicBool::new(false),
             is_downgraded: AtomicBool::new(false),
             is_spent: AtomicBool::new(false),
@@ -211,6 +219,34 @@ impl Claim {
     pub(crate) fn min_hold_left(&self, now: Moment) -> Option<Duration> {
         let deadline = Moment::from_nanos(self.min_hold_until.load(Ordering::Relaxed));
         (deadline > now).then(|| deadline.since(now))
+    }
+}
+
+// Whether a lease is long enough for a new guard.
+impl Claim {
+    /// Returns whether a lease may end before the watchdog can renew it. After a stall of the server
+    /// or of the caller, it can have only milliseconds left.
+    pub(crate) fn is_about_to_expire(&self, deadline: Moment, now: Moment) -> bool {
+        deadline.since(now) < MIN_LEASE.min(self.ttl / MIN_LEASE_DIVISOR)
+    }
+
+    /// Records a reply that granted a lease, and returns whether a guard may be created for it.
+    ///
+    /// A stall only delays one reply. If the next one is late too, the link is too slow for the TTL, so
+    /// asking again would not help, and a brief job can still use what is left.
+    pub(crate) fn accept_reply(&self, deadline: Moment, now: Moment) -> bool {
+        let is_late = self.is_about_to_expire(deadline, now);
+        let was_late = self.had_late_reply.swap(is_late, Ordering::Relaxed);
+        !is_late || (was_late && now < deadline)
+    }
+
+    pub(crate) fn had_late_reply(&self) -> bool {
+        self.had_late_reply.load(Ordering::Relaxed)
+    }
+
+    /// Records that the claim has to wait, so that a later stall is not mistaken for a slow link.
+    pub(crate) fn forget_late_reply(&self) {
+        self.had_late_reply.store(false, Ordering::Relaxed);
     }
 }
 

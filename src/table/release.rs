@@ -26,7 +26,7 @@ use crate::table::wakes::WakeList;
 use crate::table::{ClaimRecord, KeyState, LeaseRef, LocalUser, LockTable, NextStep};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
-use crate::util::clock::Moment;
+use crate::util::clock::{Clock, Moment};
 use crate::util::panic::catch_panic;
 
 /// What to do with a claim whose holder releases its lease.
@@ -84,7 +84,7 @@ impl LockTable {
             held.lease.lost_reason(),
             Some(LostReason::Removed | LostReason::Stolen | LostReason::Closed)
         );
-        let Some(successor) = record.successor(held) else {
+        let Some(successor) = record.successor(held, &self.clock) else {
             let removed = self.remove(record, held);
             if removed.holder.is_none() && !held.lease.was_released() {
                 // Another thread removed the lease because it had ended, but may not have cancelled
@@ -118,7 +118,7 @@ impl LockTable {
             claim.renewed(deadline, Requester::Holder, now);
             claim.begin_handover_window(fences, now);
         });
-        if let Some(successor) = record.successor(held) {
+        if let Some(successor) = record.successor(held, &self.clock) {
             return self.hand_over(record, held, &successor);
         }
         ReleaseStep::Release(self.remove(record, held))
@@ -316,12 +316,12 @@ impl KeyRecord {
     }
 
     /// The first waiter, if it can take the claim over unchanged (K4).
-    fn successor(&mut self, held: &LeaseRef) -> Option<Arc<LocalUser>> {
+    fn successor(&mut self, held: &LeaseRef, clock: &Clock) -> Option<Arc<LocalUser>> {
         // Readers and permit holders never hand over their claims.
         self.turn.as_ref()?;
         let first = self.waiters.first()?;
         let claim = self.claim_of(held)?;
-        let can_take_over = claim.can_be_handed_over()
+        let can_take_over = claim.can_be_handed_over(clock.now())
             && self.has_exclusive_turn(&claim.holder)
             // Readers that have a turn arrived before the first waiter, so it must not overtake
             // them (K12).

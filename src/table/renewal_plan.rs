@@ -321,7 +321,7 @@ impl RenewalPlan {
     /// Returns `true` if the watchdog renews this lease and no more than the reserve is left. This
     /// happens after a late reply, or after a grant from the queue in Redis, which lasts only a few
     /// seconds regardless of the TTL.
-    fn is_overdue(&self, now: Moment) -> bool {
+    pub(super) fn is_overdue(&self, now: Moment) -> bool {
         let left = self.granted_until.since(now);
         self.renew_every
             .is_some_and(|every| left <= self.reserve(every))

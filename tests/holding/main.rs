@@ -42,6 +42,7 @@ mod release_and_drop;
 mod restarts;
 mod server_faults;
 mod slow_links;
+mod stalls;
 mod stopped_jobs;
 mod streamed_responses;
 mod thread_limit;

@@ -254,10 +254,11 @@ impl KeyAccess<'_> {
         Ok(self.entry.to_holders(self.now))
     }
 
-    /// Transfers the lock from the holder whose value is `from` to `claim`.
+    /// Transfers the lock from the holder whose value is `from` to `claim`. Safe to retry.
     pub(super) fn adopt(&mut self, claim: &Claim, from: &str) -> Adoption {
         let mut holders = self.entry.holders.iter_mut();
-        let Some(held) = holders.find(|held| *held.value == *from) else {
+        let Some(held) = holders.find(|held| *held.value == *from || held.value == claim.value)
+        else {
             return Adoption::Lost(self.lost_reason(claim));
         };
         held.value = Arc::clone(&claim.value);

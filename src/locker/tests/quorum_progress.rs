@@ -2,86 +2,28 @@
 //! `tests/conformance/in_memory/progress.rs` tests the same on one server, and
 //! `tests/deployments/quorum/zones.rs` runs the main cases on real servers.
 
-use std::env;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::load::{Behaviour, Calls, Counts, Limit, Load};
-use crate::backend::memory::Memory;
-use crate::backend::quorum::tests::link::Link;
-use crate::backend::quorum::{Quorum, QuorumPushListener};
+use super::network::{Distances, KEY, Network};
+use super::seeds;
 use crate::backend::{Backend, Claim, Fences};
 use crate::lock::Lock;
-use crate::locker::Locker;
-use crate::table::LockTable;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
-use crate::util::clock::Clock;
-use crate::watchdog::{CoreHandle, LockerCore};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// A generated case is measured for at least this many rounds.
 const ROUNDS: u32 = 8;
-const KEY: &str = "k";
 
-/// A process's round trip to each server, in milliseconds. The first server keeps the queue.
-type Distances = [u32; 3];
 const NEAR: Distances = [0; 3];
 const FAR_FROM_QUEUE: Distances = [40, 0, 0];
-
-struct Network {
-    clock: Clock,
-    servers: [Arc<Memory>; 3],
-    links: Vec<[Arc<Link>; 3]>,
-    has_pushes: bool,
-}
-
-impl Network {
-    fn new() -> Self {
-        // The library's jitter comes from this thread's generator.
-        fastrand::seed(0);
-        let clock = Clock::paused_or_system();
-        Self {
-            servers: [(); 3].map(|()| Arc::new(Memory::new(clock.clone()))),
-            clock,
-            links: Vec::new(),
-            has_pushes: true,
-        }
-    }
-
-    /// Returns the lock of a new process.
-    fn lock_at(&mut self, distances: Distances) -> Lock {
-        let clock = self.clock.clone();
-        let table = Arc::new(LockTable::new(clock.clone()));
-        let listener = QuorumPushListener::new(Arc::clone(&table) as _);
-        let links = [0, 1, 2].map(|server| {
-            let listener = self.has_pushes.then(|| Arc::clone(&listener) as _);
-            Link::new(
-                &self.servers[server],
-                distances[server] * MILLISECOND,
-                listener,
-            )
-        });
-        let members = links.iter().map(|link| Arc::clone(link) as _).collect();
-        self.links.push(links);
-        let quorum = Arc::new(Quorum::new(members, &listener, Arc::clone(&table) as _));
-        let settings = Locker::builder().check().unwrap();
-        let core = LockerCore::start_on(&Handle::current(), quorum, table, clock, settings);
-        let handle = Arc::new(CoreHandle(core));
-        Locker { handle }.mutex(KEY)
-    }
-
-    fn freeze(&self, server: usize) {
-        self.links.iter().for_each(|links| links[server].freeze());
-    }
-}
 
 fn cancelling_service(rate: u32, limit: Duration, work: Duration) -> Behaviour {
     Behaviour {
@@ -160,7 +102,6 @@ async fn calls_that_overtake_a_nominee(
     mut min_hold: Option<Duration>,
 ) -> u32 {
     let mut network = Network::new();
-    network.has_pushes = false;
     let (lock, rival) = (network.lock_at(NEAR), network.lock_at(NEAR));
     let mut rival_guard = rival.lock().await.unwrap();
     for &hold in holds_in_millis {
@@ -380,11 +321,6 @@ impl Case {
         sleep(5 * SECOND + self.round).await;
         load.measure_for(10 * SECOND + ROUNDS * self.round).await
     }
-}
-
-/// Returns the seeds to run. Set `REDLEASE_SEEDS` for a longer search.
-fn seeds(usual: u64) -> Range<u64> {
-    0..env::var("REDLEASE_SEEDS").map_or(usual, |count| count.parse().unwrap())
 }
 
 fn assert_half_of_each_rivals_turns(case: &Case, frozen: Option<usize>) {

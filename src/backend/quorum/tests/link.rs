@@ -1,28 +1,33 @@
-//! Simulates the network between a process and one server of its quorum.
+//! Simulates the network between a process and one server, which may be part of a quorum.
 //!
 //! Unlike with `Faulty`, requests run in order even if their caller is cancelled or times out, and
-//! pushes take as long as replies. Who wins a race for the votes depends on both.
+//! pushes take as long as replies. Who wins a race for the votes depends on both. As with
+//! Redis, a lease is measured from when its request was sent (P3).
 
+use std::collections::{HashMap, HashSet};
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use crate::backend::memory::Memory;
 use crate::backend::quorum::member::{Member, Restoration};
+use crate::backend::timeout::pause_aware_timeout;
 use crate::backend::{
-    Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed, Grant,
-    HeartbeatReply, InheritedPlace, LeaseStatus, Listen, Listing, PushListener, PushSupport,
-    Replies,
+    Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
+    Grant, HeartbeatReply, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing, PatientClaim,
+    PushListener, PushSupport, Replies,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
+use crate::util::clock::Moment;
 
 type GroupFuture<'a> = BackendFuture<'a, Vec<Option<LeaseStatus>>>;
 
@@ -60,6 +65,10 @@ pub(crate) struct Link {
     replies: Wire,
     /// `None` if the process gets no pushes, as over RESP2.
     listener: Option<Arc<dyn PushListener>>,
+    /// When each value's last heartbeat that has run was sent. The store only knows when it arrived.
+    stamps: Arc<Mutex<HashMap<Arc<str>, Moment>>>,
+    /// The values whose last attempt got no reply.
+    in_doubt: Mutex<HashSet<Arc<str>>>,
 }
 
 impl Link {
@@ -73,6 +82,8 @@ impl Link {
             requests: Wire::new(round_trip / 2),
             replies: Wire::new(round_trip / 2),
             listener,
+            stamps: Arc::default(),
+            in_doubt: Mutex::default(),
         });
         server.add_locker(Arc::downgrade(&link) as _);
         link
@@ -81,6 +92,28 @@ impl Link {
     /// Keeps all further requests from running.
     pub(crate) fn freeze(&self) {
         self.requests.send(std::future::pending());
+    }
+
+    /// Keeps further requests from running until `end`.
+    pub(crate) fn stall_until(&self, end: Instant) {
+        self.requests.send(sleep_until(end));
+    }
+
+    /// Returns the deadline of a lease that is requested now.
+    fn deadline(&self, claim: &Claim) -> Moment {
+        claim.deadline(self.server.clock().now())
+    }
+
+    fn renew_one(&self, claim: &Arc<Claim>, timeout: Duration) -> BackendFuture<'_, LeaseStatus> {
+        let deadline = Some(self.deadline(claim));
+        self.request(claim, timeout, async move |server, claim| {
+            Ok(
+                match server.renew(&[claim], Listen::Yes, timeout).only().await? {
+                    LeaseStatus::Ours { .. } => LeaseStatus::Ours { deadline },
+                    lost => lost,
+                },
+            )
+        })
     }
 
     /// Sends a request about `subject`, which is a claim or a key.
@@ -102,8 +135,8 @@ impl Link {
                 let reply = run.await;
                 replies.send(async move { drop(sender.send(reply)) });
             });
-            match tokio::time::timeout(timeout, receiver).await {
-                Ok(Ok(reply)) => reply,
+            match pause_aware_timeout(Instant::now() + timeout, receiver).await {
+                Some(Ok(reply)) => reply,
                 _ => Err(Fault::no_reply(&self.server(), "no answer in time")),
             }
         })
@@ -119,6 +152,8 @@ impl PushListener for Link {
         if grant.is_prompt() {
             // As in `wake_first.lua`.
             grant.value.insert_str(0, "first:");
+        } else if let Some(stamp) = self.stamps.lock().get(&*grant.value) {
+            grant.stamp = *stamp;
         }
         if let Some(listener) = self.listener.clone() {
             self.replies.send(async move { listener.granted(grant) });
@@ -145,12 +180,19 @@ impl Backend for Link {
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, Attempt> {
-        self.request(claim, timeout, async move |server, claim| {
+        let deadline = self.deadline(claim);
+        let attempt = self.request(claim, timeout, async move |server, claim| {
             Ok(match server.acquire(&claim, fences, timeout).await? {
                 // Real servers normally grant the tokens that were asked for, which saves a round trip.
-                Attempt::Granted { deadline, .. } => Attempt::Granted { fences, deadline },
+                Attempt::Granted { .. } => Attempt::Granted { fences, deadline },
                 refusal => refusal,
             })
+        });
+        Box::pin(async move {
+            self.in_doubt.lock().insert(Arc::clone(&claim.value));
+            let attempt = attempt.await?;
+            self.in_doubt.lock().remove(&claim.value);
+            Ok(attempt)
         })
     }
 
@@ -167,12 +209,17 @@ impl Backend for Link {
             ..place.clone()
         });
         let has_pushes = self.listener.is_some();
+        let (stamps, sent) = (Arc::clone(&self.stamps), self.server.clock().now());
         self.request(claim, timeout, async move |server, claim| {
+            stamps.lock().insert(Arc::clone(&claim.value), sent);
             let mut reply = server
                 .enqueue(&claim, place.as_ref(), fences, timeout)
                 .await;
             if !has_pushes && let Ok(HeartbeatReply::Waiting(position)) = &mut reply {
                 position.push_support = PushSupport::Nothing;
+            }
+            if let Ok(HeartbeatReply::Granted { deadline, .. }) = &mut reply {
+                *deadline = claim.deadline(sent);
             }
             reply
         })
@@ -189,12 +236,46 @@ impl Backend for Link {
     fn renew<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
-        listen: Listen,
+        _listen: Listen,
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
-        Replies::individually(claims, |claim| {
-            self.request(claim, timeout, async move |server, claim| {
-                server.renew(&[claim], listen, timeout).only().await
+        Replies::individually(claims, |claim| self.renew_one(claim, timeout))
+    }
+
+    fn renew_patiently<'a>(
+        &'a self,
+        claims: &'a [PatientClaim],
+        timeout: Duration,
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::individually(claims, |patient| self.renew_one(&patient.claim, timeout))
+    }
+
+    fn keep<'a>(
+        &'a self,
+        claim: &'a Arc<Claim>,
+        fences: Fences,
+        timeout: Duration,
+    ) -> BackendFuture<'a, KeepReply> {
+        let deadline = self.deadline(claim);
+        self.request(claim, timeout, async move |server, claim| {
+            Ok(match server.keep(&claim, fences, timeout).await? {
+                KeepReply::Ours { fences, .. } => KeepReply::Ours { fences, deadline },
+                other => other,
+            })
+        })
+    }
+
+    fn adopt<'a>(
+        &'a self,
+        claim: &'a Arc<Claim>,
+        from: &'a str,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Adoption> {
+        let (from, deadline) = (from.to_owned(), self.deadline(claim));
+        self.request(claim, timeout, async move |server, claim| {
+            Ok(match server.adopt(&claim, &from, timeout).await? {
+                Adoption::Adopted { fences, .. } => Adoption::Adopted { fences, deadline },
+                lost => lost,
             })
         })
     }
@@ -231,9 +312,13 @@ impl Backend for Link {
         })
     }
 
-    /// The ordinary release already follows every earlier request on this link.
-    fn release_in_doubt(&self, _claim: &Arc<Claim>) -> Option<Vec<FollowUpRelease>> {
-        None
+    fn release_in_doubt(&self, claim: &Arc<Claim>) -> Option<Vec<FollowUpRelease>> {
+        self.in_doubt.lock().take(&claim.value)?;
+        let (server, claims) = (Arc::clone(&self.server), [Arc::clone(claim)]);
+        self.requests.send(async move {
+            let _ = server.release(&claims, Duration::ZERO).only().await;
+        });
+        Some(Vec::new())
     }
 
     fn forget(&self, _claim: &Claim) {}
