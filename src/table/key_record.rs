@@ -26,7 +26,7 @@ use crate::table::{ClaimRecord, LeaseRef, LocalUser, NextStep};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::CheckedOptions;
-use crate::types::timing::{CONTENTION_RETENTION, VISIT_INTERVAL};
+use crate::types::timing::{CONTENTION_RETENTION, PASS_CONTENTION, VISIT_INTERVAL};
 use crate::util::clock::{Clock, Moment};
 use crate::util::sync::{Mutex, MutexGuard};
 
@@ -114,8 +114,7 @@ pub(super) struct KeyRecord {
 pub(super) struct Remembered {
     /// When to discard this record if the key is no longer in use.
     pub(super) forget_at: Moment,
-    /// Whether another process held the lock at the last attempt, or was nominated by our release.
-    pub(super) was_contended: bool,
+    pub(super) contention: Contention,
     /// When one of our releases last nominated a waiter on a quorum.
     pub(super) passed_on_at: Option<Instant>,
     /// The claim that last had the key on a quorum's queue server, and when we first saw it there.
@@ -131,6 +130,31 @@ pub(super) struct Remembered {
     pub(super) waits: WaitTracker,
     /// Alive while a call is asking the store who holds the key.
     holder_query: Weak<()>,
+}
+
+impl Remembered {
+    /// Returns whether another process probably holds the lock, or is about to.
+    pub(super) fn is_contended(&self, clock: &Clock) -> bool {
+        match self.contention {
+            Contention::None => false,
+            Contention::Held => clock.now() < self.forget_at,
+            Contention::PassedOn => self
+                .passed_on_at
+                .is_some_and(|at| at.elapsed() < PASS_CONTENTION),
+        }
+    }
+}
+
+/// The last sign that another process wants a key.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum Contention {
+    #[default]
+    None,
+    /// It held the lock at our last attempt. Every call that joins the queue prolongs this.
+    Held,
+    /// Our release nominated it on a quorum. Calls do not prolong this, because joining the queue costs
+    /// a round trip, and those without time for it would never find out that the lock is free.
+    PassedOn,
 }
 
 /// A period during which the store is not replying to the contender.

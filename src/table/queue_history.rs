@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use crate::backend::{Claim, QueueHistory};
 use crate::table::LockTable;
+use crate::table::key_record::Contention;
 use crate::types::key::Key;
 use crate::types::timing::PASS_RETENTION;
 
@@ -28,9 +29,11 @@ impl QueueHistory for LockTable {
                 continue;
             }
             if !self.is_closed() {
-                let remembered = record.remember(&self.clock);
+                let remembered = record.remembered.get_or_insert_default();
+                if !remembered.is_contended(&self.clock) {
+                    remembered.contention = Contention::PassedOn;
+                }
                 remembered.forget_at = self.clock.now() + PASS_RETENTION;
-                remembered.was_contended = true;
                 remembered.passed_on_at = Some(Instant::now());
             }
             return self.reschedule(&state, record);

@@ -230,6 +230,28 @@ async fn p11_consecutive_calls_with_a_timeout_get_past_a_nominee_that_has_died()
     }
 }
 
+/// The limit allows for an attempt, but not for joining the queue first.
+#[tokio::test(start_paused = true)]
+async fn calls_with_a_short_timeout_get_a_free_lock_after_a_release_to_a_waiter() {
+    for has_waited_long_ago in [false, true] {
+        let mut network = Network::new();
+        let (lock, rival) = (network.lock_at([40; 3]), network.lock_at(NEAR));
+        if has_waited_long_ago {
+            let guard = rival.lock().await.unwrap();
+            guard.unlock_after(SECOND).await.unwrap();
+        }
+        tokio::join!(time_to_unlock(&lock, 5 * SECOND), async {
+            sleep(3 * SECOND).await;
+            time_to_unlock(&rival, MILLISECOND).await
+        });
+        for _ in 0..20 {
+            sleep(SECOND / 2).await;
+            let call = timeout(70 * MILLISECOND, lock.lock()).await;
+            drop(call.expect("the lock is free").unwrap());
+        }
+    }
+}
+
 async fn time_to_unlock(lock: &Lock, hold: Duration) -> Duration {
     let guard = lock.lock().await.unwrap();
     sleep(hold).await;
