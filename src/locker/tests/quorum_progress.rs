@@ -252,6 +252,24 @@ async fn calls_with_a_short_timeout_get_a_free_lock_after_a_release_to_a_waiter(
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_waiter_without_pushes_only_overtakes_a_sleeping_nominee_if_its_holds_are_short() {
+    for (hold, overtakes) in [(20 * MILLISECOND, true), (SECOND, false)] {
+        let mut network = Network::new();
+        network.has_pushes = false;
+        let (lock, rival) = (network.lock_at(NEAR), network.lock_at(NEAR));
+        let earlier = rival.lock().await.unwrap();
+        earlier.unlock_after(SECOND / 10).await.unwrap();
+        time_to_unlock(&lock, hold).await;
+        let held = lock.lock().await.unwrap();
+        let mut nominee = Box::pin(rival.lock());
+        assert!(timeout(5 * MILLISECOND, &mut nominee).await.is_err());
+        held.unlock().await.unwrap();
+        let call = timeout(50 * MILLISECOND, lock.lock()).await;
+        assert_eq!(call.is_ok(), overtakes, "{hold:?}");
+    }
+}
+
 async fn time_to_unlock(lock: &Lock, hold: Duration) -> Duration {
     let guard = lock.lock().await.unwrap();
     sleep(hold).await;
