@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redis::{FromRedisValue, Pipeline};
+use redis::{FromRedisValue, Pipeline, Value};
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::lock::Lock;
@@ -168,8 +168,15 @@ impl Term {
     ///
     /// Returns the same errors as [`Term::commit`](crate::Term::commit).
     pub fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
-        let commit = self.0.with_guard(|guard| guard.lock.commit(pipeline))?;
-        convert_replies(self.0.lease.key().name(), pipeline, self.block_on(commit)?)
+        convert_replies(
+            self.0.lease.key().name(),
+            pipeline,
+            self.send_commit(pipeline)?,
+        )
+    }
+
+    fn send_commit(&self, pipeline: &Pipeline) -> Result<Vec<Value>, Error> {
+        self.block_on(self.0.with_guard(|guard| guard.lock.commit(pipeline))?)
     }
 
     /// Runs `call` on the watchdog thread, or fails if the term has ended.

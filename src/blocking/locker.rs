@@ -218,8 +218,11 @@ impl Locker {
     /// # Ok(()) }
     /// ```
     pub fn adopt(&self, lease: impl AsRef<str>) -> Result<LockGuard, Error> {
+        self.adopt_text(lease.as_ref().to_owned())
+    }
+
+    fn adopt_text(&self, lease: String) -> Result<LockGuard, Error> {
         let locker = self.0.clone();
-        let lease = lease.as_ref().to_owned();
         let adopt = async move { locker.adopt(lease).await };
         self.0.handle.block_on(None, adopt).map(LockGuard)
     }

@@ -797,7 +797,7 @@ impl Lock {
     }
 
     /// Creates a lock that covers several mutexes. With only one key, this is a regular mutex.
-    pub(crate) fn all(handle: &Arc<CoreHandle>, names: impl Iterator<Item = String>) -> Self {
+    pub(crate) fn all(handle: &Arc<CoreHandle>, names: &mut dyn Iterator<Item = String>) -> Self {
         let prefix = &handle.settings.prefix;
         let mut keys: Vec<_> = names.map(|name| Arc::new(Key::new(prefix, name))).collect();
         // Every process acquires keys in the same order, which prevents deadlocks.
