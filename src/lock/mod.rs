@@ -13,7 +13,8 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
 use crate::acquire::wait::Wait;
@@ -476,9 +477,7 @@ impl Lock {
     pub async fn force_release_owner(&self, owner: &str) -> Result<bool, Error> {
         self.checked_options()?;
         Owner::new(owner.to_owned()).check()?;
-        let keys = self.all_keys().iter();
-        let requests = keys.map(|key| self.handle.force_release_owner(key, self.kind, owner));
-        self.was_any_held(join_all(requests).await)
+        self.force_release_keys_of(owner).await
     }
 
     /// Returns the lock's key, including the locker's prefix. If the lock covers [several
@@ -839,7 +838,9 @@ impl Lock {
             }
             Some(keys) => {
                 // Box this future so that it does not increase the size of the single-key case.
-                let held = Box::pin(acquire_all(&self.handle, keys, &options, wait)).await?;
+                let held = acquire_all(&self.handle, keys, &options, wait)
+                    .boxed()
+                    .await?;
                 held.map(|held| OwnedLock::MultiKey(Box::new(held)))
             }
         };
@@ -847,24 +848,38 @@ impl Lock {
     }
 
     /// Fetches the holders and waiters of every key from the backend.
-    async fn query_holders(&self) -> Result<Holders, Error> {
-        let timeout = self.handle.settings.command_timeout;
-        let backend = &self.handle.backend;
-        let keys = self.all_keys().iter();
-        let requests = keys.map(|key| backend.holders(key, self.kind, MAX_LISTED_WAITERS, timeout));
-        let mut all = Holders::default();
-        for (key, reply) in self.all_keys().iter().zip(join_all(requests).await) {
-            let of_key = reply.map_err(|fault| fault.into_error(Some(key.name())))?;
-            all.append(of_key);
-        }
-        Ok(all)
+    fn query_holders(&self) -> BoxFuture<'_, Result<Holders, Error>> {
+        Box::pin(async move {
+            let timeout = self.handle.settings.command_timeout;
+            let backend = &self.handle.backend;
+            let keys = self.all_keys().iter();
+            let requests =
+                keys.map(|key| backend.holders(key, self.kind, MAX_LISTED_WAITERS, timeout));
+            let mut all = Holders::default();
+            for (key, reply) in self.all_keys().iter().zip(join_all(requests).await) {
+                let of_key = reply.map_err(|fault| fault.into_error(Some(key.name())))?;
+                all.append(of_key);
+            }
+            Ok(all)
+        })
     }
 
     /// Forcibly releases every key. Returns `true` if any of them had a holder.
-    async fn force_release_keys(&self) -> Result<bool, Error> {
-        let keys = self.all_keys().iter();
-        let requests = keys.map(|key| self.handle.force_release(key, self.kind));
-        self.was_any_held(join_all(requests).await)
+    fn force_release_keys(&self) -> BoxFuture<'_, Result<bool, Error>> {
+        Box::pin(async move {
+            let keys = self.all_keys().iter();
+            let requests = keys.map(|key| self.handle.force_release(key, self.kind));
+            self.was_any_held(join_all(requests).await)
+        })
+    }
+
+    /// Forcibly releases every key that `owner` holds. Returns `true` if there was any.
+    fn force_release_keys_of<'a>(&'a self, owner: &'a str) -> BoxFuture<'a, Result<bool, Error>> {
+        Box::pin(async move {
+            let keys = self.all_keys().iter();
+            let requests = keys.map(|key| self.handle.force_release_owner(key, self.kind, owner));
+            self.was_any_held(join_all(requests).await)
+        })
     }
 
     /// Combines the per-key replies to a forced release.
