@@ -206,7 +206,7 @@ impl Lock {
         // callers of `elected` don't wait forever (D2).
         let closed = Status::Ended(Error::closed(self.key.name()));
         let on_end = scopeguard::guard(status.clone(), |status| drop(status.replace(closed)));
-        self.handle.spawn(async move {
+        self.handle.spawn_boxed(async move {
             task.await;
             drop(on_end);
         });

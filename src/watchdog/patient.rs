@@ -49,7 +49,7 @@ impl LockerCore {
         let begin = |(held, fault)| self.table.begin_patient_renewal(held, fault, sent);
         let (leases, claims): (Vec<_>, Vec<_>) = failed.filter_map(begin).unzip();
         if !leases.is_empty() {
-            self.spawn(Arc::clone(self).renew_patiently(leases, claims));
+            self.spawn_boxed(Arc::clone(self).renew_patiently(leases, claims));
         }
     }
 

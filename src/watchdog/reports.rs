@@ -155,7 +155,7 @@ impl LockerCore {
             let others = incidents.lock().remove(&incident);
             report_incident_summary(incident, others.unwrap_or_default());
         });
-        self.spawn(async move {
+        self.spawn_boxed(async move {
             tokio::time::sleep(SUMMARY_INTERVAL).await;
             drop(summary);
         });

@@ -21,8 +21,10 @@ impl LockerCore {
         let core = Arc::clone(self);
         match cause {
             WaitCause::Any => record(Measurement::Problem(Problem::LongWait)),
-            WaitCause::Holder(claim) => self.spawn(report_holder(core, claim, waited)),
-            WaitCause::KeyWithoutTtl(claim) => self.spawn(report_missing_ttl(core, claim, waited)),
+            WaitCause::Holder(claim) => self.spawn_boxed(report_holder(core, claim, waited)),
+            WaitCause::KeyWithoutTtl(claim) => {
+                self.spawn_boxed(report_missing_ttl(core, claim, waited))
+            }
             WaitCause::OwnGuards(newest) => report_own_guards(newest, waited),
         }
     }

@@ -50,7 +50,7 @@ impl LockerCore {
     pub(crate) fn watch(self: &Arc<Self>, key: &Arc<Key>, kind: Kind) -> Subscription {
         let (subscription, new_entry) = self.table.watched.subscribe(key, kind);
         if let Some(entry) = new_entry {
-            self.spawn(Arc::clone(self).read_while_watched(entry));
+            self.spawn_boxed(Arc::clone(self).read_while_watched(entry));
         }
         subscription
     }

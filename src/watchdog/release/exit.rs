@@ -144,7 +144,7 @@ fn warn_about_unreleased_keys(flushes: Vec<Flush>, timeout: Duration) {
         let warning = warnings.enter();
         // Log from another thread, because at exit this thread has already destroyed the
         // thread-locals that a subscriber needs.
-        Arc::clone(&core).spawn(async move {
+        Arc::clone(&core).spawn_boxed(async move {
             let fault = core.unconfirmed_fault();
             for claim in &claims {
                 core.report_unconfirmed(claim, &fault);
