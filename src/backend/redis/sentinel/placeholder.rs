@@ -8,20 +8,8 @@
 //! reached that server. The answer therefore ranks last in a round, but is only ignored if we already
 //! have another master.
 
-use std::collections::HashMap;
-
 use crate::backend::redis::sentinel::Sentinels;
-use crate::backend::redis::sentinel::client::{MasterAddress, ReportedMaster};
-use crate::backend::redis::sentinel::epoch::Epoch;
-
-/// Returns whether a sentinel was configured with a master at `0.0.0.0`, and has not reached it.
-/// `state` is its reply to `SENTINEL MASTER`.
-pub(super) fn may_be_placeholder(address: &MasterAddress, state: &HashMap<String, String>) -> bool {
-    // A failover also clears the run ID for a moment, but it raises the epoch.
-    address.host == "0.0.0.0"
-        && address.epoch == Epoch::Known(0)
-        && state.get("runid").is_some_and(String::is_empty)
-}
+use crate::backend::redis::sentinel::client::ReportedMaster;
 
 impl Sentinels {
     /// Returns whether an answer has to be ignored, and counts as a failure of its sentinel.
