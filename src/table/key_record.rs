@@ -26,7 +26,7 @@ use crate::table::{ClaimRecord, LeaseRef, LocalUser, NextStep};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::CheckedOptions;
-use crate::types::timing::{CONTENTION_RETENTION, PASS_CONTENTION, VISIT_INTERVAL};
+use crate::types::timing::{BRIEF_CONTENTION, CONTENTION_RETENTION, VISIT_INTERVAL};
 use crate::util::clock::{Clock, Moment};
 use crate::util::sync::{Mutex, MutexGuard};
 
@@ -114,7 +114,10 @@ pub(super) struct KeyRecord {
 pub(super) struct Remembered {
     /// When to discard this record if the key is no longer in use.
     pub(super) forget_at: Moment,
-    pub(super) contention: Contention,
+    /// Until this time, another process probably holds the lock or is about to, so calls go straight
+    /// to the queue. On a quorum, that costs a round trip. Calls that are cancelled before then never find
+    /// out that the lock is free, so this must be able to expire while they keep coming.
+    pub(super) contended_until: Moment,
     /// When one of our releases last nominated a waiter on a quorum.
     pub(super) passed_on_at: Option<Instant>,
     /// The claim that last had the key on a quorum's queue server, and when we first saw it there.
@@ -133,28 +136,10 @@ pub(super) struct Remembered {
 }
 
 impl Remembered {
-    /// Returns whether another process probably holds the lock, or is about to.
-    pub(super) fn is_contended(&self, clock: &Clock) -> bool {
-        match self.contention {
-            Contention::None => false,
-            Contention::Held => clock.now() < self.forget_at,
-            Contention::PassedOn => self
-                .passed_on_at
-                .is_some_and(|at| at.elapsed() < PASS_CONTENTION),
-        }
+    /// Makes calls go straight to the queue for at least [`BRIEF_CONTENTION`].
+    pub(super) fn prolong_contention(&mut self, now: Moment) {
+        self.contended_until = self.contended_until.max(now + BRIEF_CONTENTION);
     }
-}
-
-/// The last sign that another process wants a key.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) enum Contention {
-    #[default]
-    None,
-    /// It held the lock at our last attempt. Every call that joins the queue prolongs this.
-    Held,
-    /// Our release nominated it on a quorum. Calls do not prolong this, because joining the queue costs
-    /// a round trip, and those without time for it would never find out that the lock is free.
-    PassedOn,
 }
 
 /// A period during which the store is not replying to the contender.
@@ -322,8 +307,13 @@ impl KeyRecord {
 
     /// Returns what is remembered of the key, and keeps it for at least [`CONTENTION_RETENTION`].
     pub(super) fn remember(&mut self, clock: &Clock) -> &mut Remembered {
+        let now = clock.now();
         let remembered = self.remembered.get_or_insert_default();
-        remembered.forget_at = remembered.forget_at.max(clock.now() + CONTENTION_RETENTION);
+        remembered.forget_at = remembered.forget_at.max(now + CONTENTION_RETENTION);
+        // A backlog has to stay in the queue (K13), even if every call is cancelled before its reply.
+        if !self.waiters.is_empty() && now < remembered.contended_until {
+            remembered.prolong_contention(now);
+        }
         remembered
     }
 

@@ -11,7 +11,6 @@ use uuid::Uuid;
 
 use crate::backend::{Claim, QueueHistory};
 use crate::table::LockTable;
-use crate::table::key_record::Contention;
 use crate::types::key::Key;
 use crate::types::timing::PASS_RETENTION;
 
@@ -30,9 +29,7 @@ impl QueueHistory for LockTable {
             }
             if !self.is_closed() {
                 let remembered = record.remembered.get_or_insert_default();
-                if !remembered.is_contended(&self.clock) {
-                    remembered.contention = Contention::PassedOn;
-                }
+                remembered.prolong_contention(self.clock.now());
                 remembered.forget_at = self.clock.now() + PASS_RETENTION;
                 remembered.passed_on_at = Some(Instant::now());
             }

@@ -253,6 +253,42 @@ async fn calls_with_a_short_timeout_get_a_free_lock_after_a_release_to_a_waiter(
 }
 
 #[tokio::test(start_paused = true)]
+async fn calls_with_a_short_timeout_get_the_lock_again_after_one_has_found_the_nominee_holding_it()
+{
+    let mut network = Network::new();
+    let (lock, rival) = (network.lock_at([40; 3]), network.lock_at(NEAR));
+    let held = lock.lock().await.unwrap();
+    let calls = async {
+        sleep(SECOND).await;
+        held.unlock().await.unwrap();
+        let mut served = Vec::new();
+        for _ in 0..20 {
+            served.push(timeout(70 * MILLISECOND, lock.lock()).await.is_ok());
+            sleep(SECOND / 2).await;
+        }
+        served
+    };
+    let (served, _) = tokio::join!(calls, time_to_unlock(&rival, SECOND / 5));
+    assert_eq!(served[7..], [true; 13]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn p11_a_backlog_keeps_its_place_although_every_call_is_cancelled_before_its_reply() {
+    let mut network = Network::new();
+    let [lock, rival] = [40, 0].map(|distance| network.one_server_locker(distance).mutex(KEY));
+    let _held = rival.lock().await.unwrap();
+    let calls = join_all((0..300).map(async |number| {
+        sleep(number * 30 * MILLISECOND).await;
+        timeout(SECOND / 2, lock.lock()).await.unwrap_err();
+    }));
+    let (_, holders) = tokio::join!(calls, async {
+        sleep(8 * SECOND).await;
+        rival.holders().await.unwrap()
+    });
+    assert_eq!(holders.waiting, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_waiter_without_pushes_only_overtakes_a_sleeping_nominee_if_its_holds_are_short() {
     for (hold, overtakes) in [(20 * MILLISECOND, true), (SECOND, false)] {
         let mut network = Network::new();
