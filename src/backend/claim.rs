@@ -244,7 +244,7 @@ impl Claim {
         self.had_late_reply.load(Ordering::Relaxed)
     }
 
-    /// Records that the claim has to wait, so that a later stall is not mistaken for a slow link.
+    /// Keeps a later stall from being mistaken for a slow link.
     pub(crate) fn forget_late_reply(&self) {
         self.had_late_reply.store(false, Ordering::Relaxed);
     }

@@ -2,7 +2,7 @@
 //! `src/locker/tests/stalls.rs` covers many more timings in simulated time.
 
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -91,9 +91,10 @@ async fn p8_a_call_whose_reply_was_late_gets_a_later_token_than_a_holder_in_betw
         between.unlock().await.unwrap();
         let guard = call.await.unwrap();
         assert!(guard.fencing_token() > earlier);
+        let deadline = Instant::now() + guard.remaining();
         let in_redis = Duration::from_millis(master.command(&["PTTL", &key]));
         assert!(
-            guard.remaining() <= in_redis,
+            deadline <= Instant::now() + in_redis,
             "P3: the key must outlive the lease"
         );
     }))
@@ -117,7 +118,7 @@ async fn p10_a_call_that_is_cancelled_after_a_late_reply_leaves_no_key() {
     );
     let keys = || locks.iter().flat_map(Lock::keys);
     for key in keys() {
-        server.command::<()>(&["PEXPIRE", key, "3600000"]);
+        assert!(server.command::<bool>(&["PEXPIRE", key, "3600000"]));
     }
     drop(calls);
     eventually("the keys are deleted", || {

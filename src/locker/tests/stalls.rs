@@ -191,6 +191,12 @@ impl Case {
             Stalled::Process => advance(self.stall_for).await,
         }
         let outcome = call.await;
+        let is_taken = matches!(outcome, Ok(None) | Err(Error::Taken { .. }))
+            && !matches!(self.call, Call::Timeout(_));
+        assert!(
+            !is_taken || self.holder != Holder::None,
+            "P13: a free lock must not be reported as taken: {self:?}"
+        );
         let must_succeed =
             self.call == Call::Lock || (self.call == Call::TryLock && self.holder == Holder::None);
         let Ok(Some(guard)) = outcome else {
@@ -286,6 +292,33 @@ async fn brief_jobs_get_a_lock_whose_ttl_barely_covers_a_round_trip() {
     let job = async |_| assert!(!lock.lock().await.unwrap().is_lost());
     let jobs = timeout(SECOND, join_all((0..5).map(job))).await;
     jobs.expect("the second reply should be accepted, and handed over");
+}
+
+#[tokio::test(start_paused = true)]
+async fn asking_again_on_a_slow_link_is_not_an_outage_for_other_calls() {
+    let lock = Network::new()
+        .one_server_locker(450)
+        .mutex(KEY)
+        .ttl(SECOND / 2);
+    let mut first = pin!(lock.try_lock());
+    assert!(timeout(600 * MILLISECOND, &mut first).await.is_err());
+    assert!(lock.try_lock().await.unwrap().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn p13_a_term_or_a_fixed_lease_that_begins_after_a_stall_is_not_about_to_end() {
+    for stall in (700..1100).step_by(10).map(Duration::from_millis) {
+        let mut network = Network::new();
+        let locker = network.one_server_locker(20);
+        network.stall_until(Instant::now() + stall);
+        let campaign = locker.mutex("leader").ttl(SECOND).campaign();
+        let fixed = locker.mutex(KEY).ttl(SECOND).auto_renew(false);
+        let left = fixed.lock().map(|guard| guard.unwrap().remaining());
+        let (term, left) = tokio::join!(campaign.elected(), left);
+        assert!(left >= SECOND / 6, "{stall:?}");
+        sleep(SECOND).await;
+        assert!(!term.unwrap().has_ended(), "{stall:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
