@@ -290,7 +290,7 @@ async fn p11_a_backlog_keeps_its_place_although_every_call_is_cancelled_before_i
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_without_pushes_only_overtakes_a_sleeping_nominee_if_its_holds_are_short() {
-    for (hold, overtakes) in [(20 * MILLISECOND, true), (SECOND, false)] {
+    for (hold, overtakes) in [(2 * MILLISECOND, true), (100 * MILLISECOND, false)] {
         let mut network = Network::new();
         network.has_pushes = false;
         let (lock, rival) = (network.lock_at(NEAR), network.lock_at(NEAR));
