@@ -18,6 +18,8 @@ use crate::watchdog::LockerCore;
 
 /// Waits until the caller is allowed to start acquiring. If it had to wait, returns the time since
 /// which the store is not known to have replied. That period counts towards `outage_limit`.
+///
+/// The metrics may not count a call as a long wait while it waits here.
 pub(super) async fn wait_for_admission(
     core: &LockerCore,
     key: &Arc<Key>,

@@ -96,6 +96,8 @@ impl Contender<'_> {
         Some(vote.heartbeat)
     }
 
+    /// Calls that use `all`, or differ in their options or runtime, cannot share a vote. If they are
+    /// cancelled a few round trips apart, none of them may be served.
     fn can_inherit(&self, vote: &OfferedVote) -> bool {
         let (waiter, heartbeat) = (self.waiter(), &vote.heartbeat);
         let has_rank = |claim: &Claim| Rank::of(claim.value.as_bytes()).is_some();

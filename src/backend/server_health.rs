@@ -12,6 +12,9 @@
 //! and no comparable request has succeeded in between. Only the outcomes of requests count, never
 //! the passing of time, so an idle locker or a paused process reports nothing. A cancelled request
 //! has no outcome.
+//!
+//! A server that is out of memory only refuses acquires. We miss that if the locker only renews, or
+//! releases before the refusal arrives, and only an acquire that it accepts proves its recovery.
 
 use std::mem;
 use std::sync::Arc;

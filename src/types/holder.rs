@@ -51,7 +51,7 @@ pub struct Holder {
     ///
     /// The time is reset when a lease is transferred or adopted, and at the start of each [handover
     /// window](crate::Lock::handover_for). It can vary slightly between calls, so compare the
-    /// [`value`](Self::value) to recognize a holder.
+    /// [`value`](Self::value) to recognize a holder. A handover within a locker keeps that value.
     pub since: Option<SystemTime>,
 }
 

@@ -234,6 +234,8 @@ impl Quorum {
 /// Returns the latest grant time that the servers report, or `None` if any of them is unknown. An
 /// individual server may report the previous holder's time, because the queue passes the key to a
 /// waiter without writing the counter.
+///
+/// The time can be unknown on a server that only got the key when it was repaired.
 fn latest_grant<'a>(holders: impl Iterator<Item = &'a Holder>) -> Option<SystemTime> {
     let times: Option<Vec<_>> = holders.map(|holder| holder.since).collect();
     times?.into_iter().max()

@@ -77,6 +77,9 @@ impl AbandonedWaits {
 }
 
 /// The kind is included because readers can keep succeeding while a writer waits forever.
+///
+/// Only the first key counts, and not the number of permits. Successes of `all([a, c])` or of small
+/// requests therefore hide the waits for `all([a, b])` or for large ones.
 fn lock_id(hasher: &impl BuildHasher, key: &str, kind: Kind) -> LockId {
     hasher.hash_one((key, discriminant(&kind)))
 }

@@ -93,6 +93,9 @@ impl Release {
         self.print_released(&holders)
     }
 
+    /// Releases the owners that a survey finds. If the lock passes to another label in the meantime,
+    /// that owner keeps it. A waiter that had one vote during the survey counts as an owner, so it can
+    /// lose a lock that it has just won.
     async fn take_from_quorum(&self, client: &Client, members: &[Locker]) -> Result<(), Failure> {
         let (key, explain) = (&*self.key, |error| client.explain(error));
         let lock = client.locker.mutex(key);

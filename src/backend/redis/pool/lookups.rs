@@ -111,6 +111,10 @@ impl Lookups {
 
     /// Returns the fault for a caller that has run out of time while waiting for these servers, if a
     /// lookup is late and none of the servers is.
+    ///
+    /// While another sentinel or cluster node is silent, a late lookup is therefore reported as an
+    /// ordinary timeout. The fault only describes the last attempt, so it can also name DNS although
+    /// the server is refusing connections too.
     pub(crate) fn late<'a>(servers: impl IntoIterator<Item = &'a Self>) -> Option<Fault> {
         let mut late = None;
         for server in servers {

@@ -96,6 +96,9 @@ impl Connector {
     }
 
     /// Subscribes to the channel on which grants are published to the connection.
+    ///
+    /// A write pause blocks the test `PUBLISH`, so a locker that connects during one times out and keeps
+    /// opening connections until it ends.
     async fn subscribe(
         &self,
         connection: &Connection,

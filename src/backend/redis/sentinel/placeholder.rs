@@ -7,6 +7,9 @@
 //! A local setup can really monitor `0.0.0.0`, and gives the same answer until the sentinel has
 //! reached that server. The answer therefore ranks last in a round, but is only ignored if we already
 //! have another master.
+//!
+//! We do not recognize `127.0.0.1`, the placeholder of spotahome's operator, because it is an
+//! ordinary local setup. Since 1.3.0-rc1, that operator keeps such a sentinel out of its Service.
 
 use crate::backend::redis::sentinel::Sentinels;
 use crate::backend::redis::sentinel::client::ReportedMaster;

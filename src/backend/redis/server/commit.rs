@@ -6,6 +6,10 @@
 //!
 //! The trade-off is that Lua's limits apply: it rounds large integers, and it cannot call a command
 //! with many thousands of arguments.
+//!
+//! Blocking commands never block in a script. Redis 6.2 and 7.0 reject `BLPOP`, and `XREAD` with
+//! `BLOCK` also fails on 7.2. With `wait_for_replicas`, a commit rewrites the lock's TTL, which
+//! makes the watchdog and any watches read the key again.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -89,6 +89,8 @@ impl Server {
 
     /// Returns the slots of a single-server locker's server. Fails if that server is one of several
     /// masters, which can happen if the cluster has grown since the locker connected.
+    ///
+    /// The probe only covers the first, middle and last slots, so it misses any others that have moved.
     async fn slots_of_single_server(
         &self,
         connection: &Connection,

@@ -14,6 +14,9 @@ use crate::error::Fault;
 impl Server {
     /// Fails if the script could grant a lock and this connection's server is still in its grace
     /// period.
+    ///
+    /// Nothing is sent during the grace period, so no redirection tells us if a cluster master has been
+    /// demoted. Its callers can therefore keep waiting until the period ends.
     pub(super) fn ensure_may_send(
         &self,
         script: Script,
