@@ -199,6 +199,17 @@ fn futures_are_send() {
     assert_send(async move { locker.close(Duration::ZERO).await });
 }
 
+/// Boxing one of these would break programs that rely on it.
+#[test]
+fn the_futures_that_only_wait_are_sync() {
+    fn assert_sync<T: Sync>(_: T) {}
+    let locker = Locker::in_memory();
+    let lock = locker.mutex(unique_key());
+    assert_sync(lock.watch().changed());
+    assert_sync(lock.campaign().elected());
+    assert_sync(locker.close(Duration::ZERO));
+}
+
 #[tokio::test]
 async fn one_locker_serves_both_apis() {
     let server = Server::start();
