@@ -1,5 +1,10 @@
 //! Edge cases of the recipes in `docs/patterns.md`. The page's own tests show their ordinary use.
 
+#![expect(
+    clippy::future_not_send,
+    reason = "a recipe is only `Send` if its caller's closure is"
+)]
+
 const PAGE: &str = include_str!("../../../docs/patterns.md");
 
 #[test]
