@@ -71,7 +71,8 @@ async fn p8_a_call_whose_reply_was_late_gets_a_later_token_than_a_holder_in_betw
         |locker, key| locker.writer(key),
         |locker, key| locker.permit(key, 1),
     ];
-    locks(&plain).await;
+    // Load the scripts, so that each call needs only one poll to set its key.
+    drop(locks(&plain).await);
     let cases = kinds
         .iter()
         .flat_map(|kind| [(kind, &plain), (kind, &replicated)]);

@@ -295,6 +295,16 @@ async fn brief_jobs_get_a_lock_whose_ttl_barely_covers_a_round_trip() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn brief_jobs_get_several_keys_whose_ttl_barely_covers_their_round_trips() {
+    for distance in (380..490).step_by(10) {
+        let locker = Network::new().one_server_locker(distance);
+        let lock = locker.all(["one", "two"]).ttl(SECOND);
+        let call = timeout(5 * SECOND, lock.lock()).await;
+        drop(call.expect("the call must not keep starting over").unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn asking_again_on_a_slow_link_is_not_an_outage_for_other_calls() {
     let lock = Network::new()
         .one_server_locker(450)
