@@ -26,7 +26,7 @@ use crate::table::{ClaimRecord, LeaseRef, LocalUser, NextStep};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::CheckedOptions;
-use crate::types::timing::{BRIEF_CONTENTION, CONTENTION_RETENTION, VISIT_INTERVAL};
+use crate::types::timing::{CONTENTION_RETENTION, PASS_CONTENTION, VISIT_INTERVAL};
 use crate::util::clock::{Clock, Moment};
 use crate::util::sync::{Mutex, MutexGuard};
 
@@ -116,7 +116,7 @@ pub(super) struct Remembered {
     pub(super) forget_at: Moment,
     /// Until this time, another process probably holds the lock or is about to, so calls go straight
     /// to the queue. On a quorum, that costs a round trip. Calls that are cancelled before then never find
-    /// out that the lock is free, so this must be able to expire while they keep coming.
+    /// out that the lock is free, so they only prolong this in a backlog.
     pub(super) contended_until: Moment,
     /// When one of our releases last nominated a waiter on a quorum.
     pub(super) passed_on_at: Option<Instant>,
@@ -133,13 +133,6 @@ pub(super) struct Remembered {
     pub(super) waits: WaitTracker,
     /// Alive while a call is asking the store who holds the key.
     holder_query: Weak<()>,
-}
-
-impl Remembered {
-    /// Makes calls go straight to the queue for at least [`BRIEF_CONTENTION`].
-    pub(super) fn prolong_contention(&mut self, now: Moment) {
-        self.contended_until = self.contended_until.max(now + BRIEF_CONTENTION);
-    }
 }
 
 /// A period during which the store is not replying to the contender.
@@ -311,8 +304,9 @@ impl KeyRecord {
         let remembered = self.remembered.get_or_insert_default();
         remembered.forget_at = remembered.forget_at.max(now + CONTENTION_RETENTION);
         // A backlog has to stay in the queue (K13), even if every call is cancelled before its reply.
-        if !self.waiters.is_empty() && now < remembered.contended_until {
-            remembered.prolong_contention(now);
+        // The brief hint from a release is not prolonged, because no call has seen the lock taken.
+        if !self.waiters.is_empty() && now + PASS_CONTENTION < remembered.contended_until {
+            remembered.contended_until = now + CONTENTION_RETENTION;
         }
         remembered
     }

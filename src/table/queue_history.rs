@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::backend::{Claim, QueueHistory};
 use crate::table::LockTable;
 use crate::types::key::Key;
-use crate::types::timing::PASS_RETENTION;
+use crate::types::timing::{PASS_CONTENTION, PASS_RETENTION};
 
 /// Each shorter hold multiplies the expected one by this. Frequent long holds keep the estimate high,
 /// but the effect of a single one is halved by every 14 others.
@@ -29,8 +29,9 @@ impl QueueHistory for LockTable {
             }
             if !self.is_closed() {
                 let remembered = record.remembered.get_or_insert_default();
-                remembered.prolong_contention(self.clock.now());
-                remembered.forget_at = self.clock.now() + PASS_RETENTION;
+                let now = self.clock.now();
+                remembered.contended_until = remembered.contended_until.max(now + PASS_CONTENTION);
+                remembered.forget_at = now + PASS_RETENTION;
                 remembered.passed_on_at = Some(Instant::now());
             }
             return self.reschedule(&state, record);

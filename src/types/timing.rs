@@ -26,9 +26,8 @@ pub(crate) const QUEUELESS_PERIOD: Duration = Duration::from_secs(3);
 /// How long we remember that a release nominated a waiter on a quorum. If we overtook that waiter, it
 /// needs this long to give up its nomination, stay out of the queue, and join it again.
 pub(crate) const PASS_RETENTION: Duration = QUEUELESS_PERIOD.saturating_add(Duration::from_secs(2));
-/// How long a key counts as contended without a reply that says so, as after such a release. By then,
-/// the nominee has its votes.
-pub(crate) const BRIEF_CONTENTION: Duration = Duration::from_millis(500);
+/// How long such a release makes our next calls join the queue. By then, the nominee has its votes.
+pub(crate) const PASS_CONTENTION: Duration = Duration::from_millis(500);
 /// Without push notifications, waiters and watches poll frequently for this long after the last
 /// change they saw. They then slow down to the heartbeat interval, because some managed services
 /// charge per request.

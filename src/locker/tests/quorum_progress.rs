@@ -273,7 +273,7 @@ async fn calls_with_a_short_timeout_get_the_lock_again_after_one_has_found_the_n
 }
 
 #[tokio::test(start_paused = true)]
-async fn p11_a_backlog_keeps_its_place_although_every_call_is_cancelled_before_its_reply() {
+async fn p11_a_backlog_stays_in_the_queue_although_every_call_is_cancelled_before_its_reply() {
     let mut network = Network::new();
     let [lock, rival] = [40, 0].map(|distance| network.one_server_locker(distance).mutex(KEY));
     let _held = rival.lock().await.unwrap();
