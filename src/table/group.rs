@@ -75,6 +75,13 @@ impl Group {
         self.state.lock().is_gone
     }
 
+    /// Returns whether a key was accepted although it was [about to expire](Claim::accept_reply), and has
+    /// not been renewed in time since.
+    pub(crate) fn had_late_reply(&self) -> bool {
+        let members = &self.state.lock().members;
+        members.iter().any(|member| member.claim.had_late_reply())
+    }
+
     /// Returns `true` on the first call only, so that a loss is reported once for the whole group.
     pub(crate) fn mark_loss_reported(&self) -> bool {
         !mem::replace(&mut self.state.lock().is_loss_reported, true)

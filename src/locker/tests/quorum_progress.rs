@@ -273,6 +273,21 @@ async fn calls_with_a_short_timeout_get_the_lock_again_after_one_has_found_the_n
 }
 
 #[tokio::test(start_paused = true)]
+async fn overlapping_calls_with_a_short_timeout_get_a_free_lock_after_a_release_to_a_waiter() {
+    let mut network = Network::new();
+    let (lock, rival) = (network.lock_at([40; 3]), network.lock_at(NEAR));
+    tokio::join!(time_to_unlock(&lock, SECOND), async {
+        sleep(SECOND / 2).await;
+        time_to_unlock(&rival, MILLISECOND).await
+    });
+    let calls = (1..100).map(async |number| {
+        sleep(number * 60 * MILLISECOND).await;
+        timeout(70 * MILLISECOND, lock.lock()).await.is_ok()
+    });
+    assert!(join_all(calls).await[50..].contains(&true));
+}
+
+#[tokio::test(start_paused = true)]
 async fn p11_a_backlog_stays_in_the_queue_although_every_call_is_cancelled_before_its_reply() {
     let mut network = Network::new();
     let [lock, rival] = [40, 0].map(|distance| network.one_server_locker(distance).mutex(KEY));

@@ -305,6 +305,17 @@ async fn brief_jobs_get_several_keys_whose_ttl_barely_covers_their_round_trips()
 }
 
 #[tokio::test(start_paused = true)]
+async fn p13_a_call_fails_if_its_first_key_always_expires_before_the_second_is_granted() {
+    let locker = Network::new().one_server_locker(450);
+    let lock = locker.all(["one", "two"]).ttl(SECOND / 2);
+    let call = timeout(20 * SECOND, lock.lock()).await;
+    assert!(
+        matches!(call, Ok(Err(Error::Unavailable { .. }))),
+        "{call:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn asking_again_on_a_slow_link_is_not_an_outage_for_other_calls() {
     let lock = Network::new()
         .one_server_locker(450)
