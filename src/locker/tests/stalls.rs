@@ -316,6 +316,18 @@ async fn p13_a_call_fails_if_its_first_key_always_expires_before_the_second_is_g
 }
 
 #[tokio::test(start_paused = true)]
+async fn p13_waiting_for_the_first_key_on_a_slow_link_does_not_use_up_the_outage_limit() {
+    let mut network = Network::new();
+    let rival = network.one_server_locker(2).mutex("one");
+    let held = rival.lock().await.unwrap();
+    let lock = network.one_server_locker(450).all(["one", "two"]);
+    let lock = lock.ttl(SECOND / 2).outage_limit(10 * SECOND);
+    tokio::spawn(sleep(30 * SECOND).map(|()| drop(held)));
+    let call = timeout(38 * SECOND, lock.lock()).await;
+    assert!(call.is_err(), "the call should still be trying: {call:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn asking_again_on_a_slow_link_is_not_an_outage_for_other_calls() {
     let lock = Network::new()
         .one_server_locker(450)
