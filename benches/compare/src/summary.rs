@@ -124,7 +124,9 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
          round, and \"even\" means that the ratio of the medians is between 0.9 and 1.1. \
          `benches/compare/README.md` in the repository has the full results and describes the method. To \
          repeat the measurements, run:\n\n\
-         ```sh\n{}\n```\n",
+         ```sh\n{}\n```\n\n\
+         ## Build cost\n\n\
+         {BUILD_COST}\n",
         text(setting.round_trip_millis),
         table(&OVER_A_LINK, rows)?,
         table(&ON_LOOPBACK, rows)?,
@@ -193,6 +195,12 @@ there are many tasks. Its `try_lock` does not have that delay, and is not measur
 contacting Redis.\n\
 - On a quorum, waiting processes take turns with redlease. rslock lets the process that has just released a lock \
 acquire it again, which is faster, but can starve the others.";
+
+const BUILD_COST: &str = "\
+redlease's backends are compiled once, with the library, and not each time you rebuild your own crate. In a \
+release build with Rust 1.95, the README's async program generates about 24,000 lines of LLVM IR, and the \
+blocking one 2,000. The library has 1.5 million, so the first release build takes a few minutes of CPU time. \
+`benches/build_cost/count.sh` in the repository prints these counts.";
 
 fn cost_of_fencing(rows: &[Row]) -> Option<String> {
     let row = find(rows, (Uncontended, "256 tasks", SERVER_MICROS))?;
