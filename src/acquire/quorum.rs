@@ -1,6 +1,7 @@
 //! The steps that a contender only takes on a quorum, where an attempt can overtake a nominated waiter,
 //! or be refused although the lock is free.
 
+use std::slice;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -44,9 +45,14 @@ impl Contender<'_> {
 
     /// Finishes a call whose wait has timed out. After a split vote, the lock may be free while the
     /// other contenders are giving up too, so each makes a final attempt. If their limits were
-    /// short, they have ranks, and one of them wins (P13).
+    /// short, they have ranks, and one of them wins (P13). A call also makes that attempt if it may
+    /// only have been refused because its own late claim was still being released.
     pub(super) async fn give_up(&mut self) -> Result<Option<SingleKeyLock>, Error> {
-        if !self.had_split_vote() {
+        if let Some(late) = self.late_claim.take() {
+            let (backend, late) = (&self.core.backend, slice::from_ref(&late));
+            // If this fails, the watchdog is still retrying its own release.
+            let _ = backend.release(late, FINAL_ATTEMPT_TIMEOUT).only().await;
+        } else if !self.had_split_vote() {
             return Ok(None);
         }
         if self.is_queued {

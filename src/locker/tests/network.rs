@@ -75,6 +75,13 @@ impl Network {
             .for_each(|link| link.stall_until(end));
     }
 
+    pub(super) fn delay_releases(&self, delay: Duration) {
+        self.links
+            .iter()
+            .flatten()
+            .for_each(|link| link.delay_releases(delay));
+    }
+
     fn link(&mut self, server: usize, distance: u32, listener: Arc<dyn PushListener>) -> Arc<Link> {
         let round_trip = Duration::from_millis(distance.into());
         let link = Link::new(

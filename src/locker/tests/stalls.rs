@@ -285,6 +285,21 @@ async fn p13_a_lease_that_is_adopted_during_a_stall_outlives_its_ttl() {
     assert_outlives_a_second(locker.adopt(lease).await.unwrap()).await;
 }
 
+/// Only the shorter limit gives the call a rank, by which a quorum recognizes its earlier claim.
+#[tokio::test(start_paused = true)]
+async fn p13_a_quorum_does_not_refuse_a_stalled_call_because_of_its_own_late_claim() {
+    for (limit, lag) in [(1900, 100), (2500, 20), (2500, 100)] {
+        let mut network = Network::new();
+        let lock = network.lock_at([20; 3]).ttl(3 * SECOND);
+        network.delay_releases(lag * MILLISECOND);
+        let mut call = pin!(lock.try_lock_for(limit * MILLISECOND));
+        assert!(timeout(MILLISECOND, &mut call).await.is_err());
+        sleep(2750 * MILLISECOND).await;
+        let guard = call.await.unwrap();
+        assert_outlives_a_second(guard.expect("P13: the lock is free")).await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn brief_jobs_get_a_lock_whose_ttl_barely_covers_a_round_trip() {
     let locker = Network::new().one_server_locker(450);

@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::backend::memory::Memory;
 use crate::backend::quorum::member::{Member, Restoration};
@@ -69,6 +69,8 @@ pub(crate) struct Link {
     stamps: Arc<Mutex<HashMap<Arc<str>, Moment>>>,
     /// The values whose last attempt got no reply.
     in_doubt: Mutex<HashSet<Arc<str>>>,
+    /// How long a release takes to reach the wire.
+    release_delay: Mutex<Duration>,
 }
 
 impl Link {
@@ -84,6 +86,7 @@ impl Link {
             listener,
             stamps: Arc::default(),
             in_doubt: Mutex::default(),
+            release_delay: Mutex::default(),
         });
         server.add_locker(Arc::downgrade(&link) as _);
         link
@@ -97,6 +100,19 @@ impl Link {
     /// Keeps further requests from running until `end`.
     pub(crate) fn stall_until(&self, end: Instant) {
         self.requests.send(sleep_until(end));
+    }
+
+    /// Lets other requests overtake a release, as when it has to load its script or to reconnect.
+    pub(crate) fn delay_releases(&self, delay: Duration) {
+        *self.release_delay.lock() = delay;
+    }
+
+    async fn after_release_delay<T>(&self, request: BackendFuture<'_, T>) -> Result<T, Fault> {
+        let delay = *self.release_delay.lock();
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        request.await
     }
 
     /// Returns the deadline of a lease that is requested now.
@@ -227,9 +243,10 @@ impl Backend for Link {
 
     fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
         Replies::individually(claims, |claim| {
-            self.request(claim, timeout, async move |server, claim| {
+            let request = self.request(claim, timeout, async move |server, claim| {
                 server.leave(&[claim], timeout).only().await
-            })
+            });
+            Box::pin(self.after_release_delay(request))
         })
     }
 
@@ -294,9 +311,10 @@ impl Backend for Link {
 
     fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
         Replies::individually(claims, |claim| {
-            self.request(claim, timeout, async move |server, claim| {
+            let request = self.request(claim, timeout, async move |server, claim| {
                 server.release(&[claim], timeout).only().await
-            })
+            });
+            Box::pin(self.after_release_delay(request))
         })
     }
 
