@@ -53,6 +53,11 @@ impl Wait {
         }
     }
 
+    /// Returns whether the caller set a time limit and it has expired.
+    pub(super) fn is_past_limit(self) -> bool {
+        self.end().is_some() && self.is_over()
+    }
+
     /// Returns whether the call may give up before a quorum's queue could nominate it. Only such
     /// a call gets a rank, which tells its rivals that it yields to earlier calls.
     pub(super) fn ends_soon(self) -> bool {

@@ -378,6 +378,22 @@ async fn the_error_for_a_ttl_below_the_round_trip_says_what_to_do() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_error_for_a_call_that_has_no_time_to_ask_twice_says_what_to_do() {
+    for (keys, distance, ttl, limit) in [(&["a"][..], 450, 500, 600), (&["a", "b"], 430, 1000, 900)]
+    {
+        let locker = Network::new().one_server_locker(distance);
+        let lock = locker.all(keys.iter().copied()).ttl(ttl * MILLISECOND);
+        let error = lock
+            .wait_limit(limit * MILLISECOND)
+            .lock()
+            .await
+            .unwrap_err();
+        let message = format!("{:#}", anyhow::Error::new(error));
+        assert!(message.contains("raise the ttl"), "{message}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_healthy_lock_takes_one_round_trip_even_with_a_short_ttl_or_limit() {
     for (distance, ttl) in [
         (2, 10),
