@@ -12,8 +12,8 @@ use crate::backend::retry::RetryBudget;
 use crate::error::Error;
 use crate::watchdog::SingleKeyLock;
 
-/// The timeout for the final attempt after a split vote, which is made when the caller's own time
-/// limit has already expired.
+/// The timeout for the requests of a final attempt, which is made when the caller's own time limit
+/// has already expired.
 const FINAL_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Contender<'_> {

@@ -394,6 +394,17 @@ async fn the_error_for_a_call_that_has_no_time_to_ask_twice_says_what_to_do() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_outage_after_a_late_reply_is_not_blamed_on_the_ttl() {
+    let mut network = Network::new();
+    let lock = network.one_server_locker(900).mutex(KEY).ttl(SECOND);
+    let lock = lock.wait_limit(3 * SECOND);
+    let freeze = sleep(SECOND / 2).map(|()| network.freeze(0));
+    let (call, ()) = tokio::join!(lock.lock(), freeze);
+    let message = format!("{:#}", anyhow::Error::new(call.unwrap_err()));
+    assert!(message.contains("no answer in time"), "{message}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_healthy_lock_takes_one_round_trip_even_with_a_short_ttl_or_limit() {
     for (distance, ttl) in [
         (2, 10),
