@@ -288,7 +288,7 @@ async fn p13_a_lease_that_is_adopted_during_a_stall_outlives_its_ttl() {
 /// Only the shorter limit gives the call a rank, by which a quorum recognizes its earlier claim.
 #[tokio::test(start_paused = true)]
 async fn p13_a_quorum_does_not_refuse_a_stalled_call_because_of_its_own_late_claim() {
-    for (limit, lag) in [(1900, 100), (2500, 20), (2500, 100)] {
+    for (limit, lag) in [(1900, 100), (2500, 20), (2500, 100), (2800, 100)] {
         let mut network = Network::new();
         let lock = network.lock_at([20; 3]).ttl(3 * SECOND);
         network.delay_releases(lag * MILLISECOND);
