@@ -12,8 +12,8 @@ use crate::backend::retry::RetryBudget;
 use crate::error::Error;
 use crate::watchdog::SingleKeyLock;
 
-/// The timeout for the requests of a final attempt, which is made when the caller's own time limit
-/// has already expired.
+/// The timeout for a final attempt, which is made when the caller's own time limit has already
+/// expired.
 const FINAL_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Contender<'_> {
@@ -43,16 +43,26 @@ impl Contender<'_> {
         Ok(None)
     }
 
+    /// Returns whether a quorum has granted the claim, but too late for a guard.
+    pub(super) fn has_late_votes(&self) -> bool {
+        self.claim.had_late_reply() && self.core.backend.voting().is_some()
+    }
+
+    /// Continues with a new claim, because the servers do not vote twice (S4). This waits for the
+    /// release, or they could refuse the new claim because of the old one (P13).
+    pub(super) async fn release_late_votes(&mut self, command_timeout: Duration) {
+        let timeout = self.retry_budget.begin_request(command_timeout);
+        let late = slice::from_ref(&self.claim);
+        // If this fails, the watchdog retries it once the claim is replaced.
+        let _ = self.core.backend.release(late, timeout).only().await;
+        self.replace_claim();
+    }
+
     /// Finishes a call whose wait has timed out. After a split vote, the lock may be free while the
     /// other contenders are giving up too, so each makes a final attempt. If their limits were
-    /// short, they have ranks, and one of them wins (P13). A call also makes that attempt if it may
-    /// only have been refused because its own late claim was still being released.
+    /// short, they have ranks, and one of them wins (P13).
     pub(super) async fn give_up(&mut self) -> Result<Option<SingleKeyLock>, Error> {
-        if let Some(late) = self.late_claim.take() {
-            let (backend, late) = (&self.core.backend, slice::from_ref(&late));
-            // If this fails, the watchdog is still retrying its own release.
-            let _ = backend.release(late, FINAL_ATTEMPT_TIMEOUT).only().await;
-        } else if !self.had_split_vote() {
+        if !self.had_split_vote() {
             return Ok(None);
         }
         if self.is_queued {

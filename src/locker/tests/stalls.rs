@@ -285,18 +285,27 @@ async fn p13_a_lease_that_is_adopted_during_a_stall_outlives_its_ttl() {
     assert_outlives_a_second(locker.adopt(lease).await.unwrap()).await;
 }
 
-/// Only the shorter limit gives the call a rank, by which a quorum recognizes its earlier claim.
+/// The limits expire before, during and after the release of the late claim. Only the shortest gives the
+/// call a rank, by which a quorum would recognize that claim.
 #[tokio::test(start_paused = true)]
 async fn p13_a_quorum_does_not_refuse_a_stalled_call_because_of_its_own_late_claim() {
-    for (limit, lag) in [(1900, 100), (2500, 20), (2500, 100), (2800, 100)] {
-        let mut network = Network::new();
-        let lock = network.lock_at([20; 3]).ttl(3 * SECOND);
-        network.delay_releases(lag * MILLISECOND);
-        let mut call = pin!(lock.try_lock_for(limit * MILLISECOND));
-        assert!(timeout(MILLISECOND, &mut call).await.is_err());
-        sleep(2750 * MILLISECOND).await;
-        let guard = call.await.unwrap();
-        assert_outlives_a_second(guard.expect("P13: the lock is free")).await;
+    let limits = [1900, 2500].into_iter().chain((2750..3000).step_by(10));
+    for (limit, lag) in limits.flat_map(|limit| [(limit, 20), (limit, 100)]) {
+        for frozen in [None, Some(0), Some(1), Some(2)] {
+            let mut network = Network::new();
+            let lock = network.lock_at([20; 3]).ttl(3 * SECOND);
+            network.delay_releases(lag * MILLISECOND);
+            if let Some(server) = frozen {
+                network.freeze(server);
+            }
+            let mut call = pin!(lock.try_lock_for(limit * MILLISECOND));
+            assert!(timeout(MILLISECOND, &mut call).await.is_err());
+            sleep(2750 * MILLISECOND).await;
+            match call.await {
+                Ok(Some(guard)) => assert_outlives_a_second(guard).await,
+                other => panic!("P13: {other:?} with {limit} ms, {lag} ms and {frozen:?} frozen"),
+            }
+        }
     }
 }
 
