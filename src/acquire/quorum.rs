@@ -50,8 +50,7 @@ impl Contender<'_> {
 
     /// Continues with a new claim, because the servers do not vote twice (S4). This waits for the
     /// release, or they could refuse the new claim because of the old one (P13).
-    pub(super) async fn release_late_votes(&mut self, command_timeout: Duration) {
-        let timeout = self.retry_budget.begin_request(command_timeout);
+    pub(super) async fn release_late_votes(&mut self, timeout: Duration) {
         let late = slice::from_ref(&self.claim);
         // If this fails, the watchdog retries it once the claim is replaced.
         let _ = self.core.backend.release(late, timeout).only().await;

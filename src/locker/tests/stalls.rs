@@ -310,6 +310,16 @@ async fn p13_a_quorum_does_not_refuse_a_stalled_call_because_of_its_own_late_cla
 }
 
 #[tokio::test(start_paused = true)]
+async fn p13_releasing_a_late_claim_does_not_use_up_the_time_to_ask_a_quorum_again() {
+    let lock = Network::new().lock_at([120; 3]).ttl(SECOND);
+    let mut call = pin!(lock.try_lock_for(SECOND));
+    assert!(timeout(MILLISECOND, &mut call).await.is_err());
+    sleep(1200 * MILLISECOND).await;
+    let guard = call.await.unwrap();
+    assert_outlives_a_second(guard.expect("P13: the lock is free")).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn brief_jobs_get_a_lock_whose_ttl_barely_covers_a_round_trip() {
     let locker = Network::new().one_server_locker(450);
     let lock = locker.mutex(KEY).ttl(SECOND / 2);
