@@ -83,8 +83,9 @@ impl Risks {
                     "eviction_possible",
                     %server,
                     policy,
-                    "redis may evict locks that are held when its memory is full: set its \
-                     maxmemory-policy to noeviction"
+                    "redis may evict locks that are held when its memory is full: if it is also a \
+                     cache, give the locks their own server; otherwise, set its maxmemory-policy \
+                     to noeviction"
                 );
             });
         }
