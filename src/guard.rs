@@ -434,8 +434,10 @@ impl LockGuard {
     /// As with the TTL, the local deadline is earlier by a [safety margin](Self::remaining). This
     /// method never shortens a lease. Passing a `time` that is no longer than the TTL is equivalent
     /// to calling [`renew`](Self::renew), and later renewals preserve the extension.
-    /// [`max_hold`](crate::Lock::max_hold) still applies, releasing the lock still frees it, and the
-    /// next holder uses its own TTL.
+    /// Releasing the lock still frees it, and the next holder uses its own TTL.
+    ///
+    /// This method returns `Ok` even if [`max_hold`](crate::Lock::max_hold) ends the lease sooner,
+    /// so check [`remaining`](Self::remaining) before a step that needs the time.
     ///
     /// A failover [can undo an extension](crate::guide::promises#p3-conservative-deadline) after
     /// this method has returned.

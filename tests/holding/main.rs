@@ -46,6 +46,7 @@ mod stalls;
 mod stopped_jobs;
 mod streamed_responses;
 mod thread_limit;
+mod uninterrupted_step;
 mod unlock_after;
 mod untrusted_data;
 mod wakers;
