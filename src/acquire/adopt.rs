@@ -59,7 +59,7 @@ impl Contender<'_> {
     /// Sends a single request. If it fails, the outcome is unknown, but a retry will discover it
     /// because it uses the same value.
     async fn adopt_once(&mut self, from: &str) -> Result<Adoption, Fault> {
-        let timeout = self.connect().await?;
+        let timeout = self.prepare_request().await?;
         self.core.backend.adopt(&self.claim, from, timeout).await
     }
 }
