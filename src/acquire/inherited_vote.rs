@@ -96,6 +96,8 @@ impl Contender<'_> {
         Some(vote.heartbeat)
     }
 
+    /// Returns whether this call can finish the vote that a cancelled call has offered.
+    ///
     /// Calls that use `all`, or differ in their options or runtime, cannot share a vote. If they are
     /// cancelled a few round trips apart, none of them may be served.
     fn can_inherit(&self, vote: &OfferedVote) -> bool {

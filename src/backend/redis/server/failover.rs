@@ -46,6 +46,8 @@ impl Server {
         }
     }
 
+    /// Returns whether DNS lookups have always taken at least as long as the timeout for connecting.
+    ///
     /// While this is true, even an aborted failover delays renewals, including calls to `renew`, by up
     /// to 2 s. That can cost a lease with a TTL of about 3 s or less.
     fn has_slow_dns(&self) -> bool {
