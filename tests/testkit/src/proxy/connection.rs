@@ -38,36 +38,35 @@ pub(super) async fn accept(state: Arc<State>, listener: StdListener) {
             sleep(Duration::from_millis(5)).await;
             continue;
         };
-        if !state.rules.borrow().refuses {
+        // Decide everything under one borrow, so that no change can slip in between.
+        let rules = state.rules.borrow();
+        state.accepted.store(number + 1, Ordering::SeqCst);
+        if !rules.refuses {
             let connection = Connection {
                 state: Arc::clone(&state),
                 number,
+                epoch: rules.epoch,
                 answered: watch::Sender::default(),
             };
-            tokio::spawn(connection.serve(client));
+            let port = rules.servers[number % rules.servers.len()];
+            tokio::spawn(connection.serve(client, port));
         }
         number += 1;
-        state.accepted.store(number, Ordering::SeqCst);
     }
 }
 
 struct Connection {
     state: Arc<State>,
     number: usize,
+    /// The rules' epoch when the connection was accepted.
+    epoch: u64,
     /// The number of requests that have a reply, from either the server or the proxy.
     answered: watch::Sender<usize>,
 }
 
 impl Connection {
-    async fn serve(self, client: TcpStream) -> io::Result<()> {
+    async fn serve(self, client: TcpStream, port: u16) -> io::Result<()> {
         let mut rules = self.state.rules.subscribe();
-        let (port, epoch) = {
-            let rules = rules.borrow();
-            (
-                rules.servers[self.number % rules.servers.len()],
-                rules.epoch,
-            )
-        };
         let server = TcpStream::connect(("127.0.0.1", port)).await?;
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;
@@ -87,8 +86,12 @@ impl Connection {
             _ = reading => Ok(()),
             result = self.forward_requests(request_receiver, to_server, &replies) => result,
             result = self.forward_replies(answered, to_client) => result,
-            _ = rules.wait_for(|rules| rules.epoch != epoch || rules.is_closed) => Ok(()),
+            _ = rules.wait_for(|rules| self.is_cut(rules)) => Ok(()),
         }
+    }
+
+    fn is_cut(&self, rules: &Rules) -> bool {
+        rules.epoch != self.epoch || rules.is_closed
     }
 
     async fn forward_requests(
@@ -111,7 +114,10 @@ impl Connection {
             self.check_silence_trigger(&request);
             let request = self.replacement_for(&request).unwrap_or(request);
             match self.error_reply_for(&request) {
-                None => deliver(arrived, &request, &mut to, &mut rules, |r| r.requests).await?,
+                None => {
+                    self.deliver(arrived, &request, &mut to, &mut rules, |r| r.requests)
+                        .await?
+                }
                 Some(error) if error.is_empty() => return Ok(()),
                 Some(error) => {
                     // Clients match replies to requests by their order.
@@ -154,9 +160,56 @@ impl Connection {
                 }
             }
             let reply = self.rewrite_reply(reply);
-            deliver(arrived, &reply, &mut to, &mut rules, |r| r.replies).await?;
+            self.deliver(arrived, &reply, &mut to, &mut rules, |r| r.replies)
+                .await?;
         }
         self.hide_close_if_silent(&mut rules).await
+    }
+
+    async fn deliver(
+        &self,
+        arrived: Instant,
+        mut bytes: &[u8],
+        to: &mut OwnedWriteHalf,
+        rules: &mut watch::Receiver<Rules>,
+        mode: impl Fn(&Rules) -> Mode,
+    ) -> io::Result<()> {
+        // `serve` may poll this before it notices that the connection was cut.
+        let current_mode = |rules: &mut watch::Receiver<Rules>| {
+            let rules = rules.borrow_and_update();
+            if self.is_cut(&rules) {
+                return Err(io::ErrorKind::ConnectionAborted);
+            }
+            Ok(mode(&rules))
+        };
+        while !bytes.is_empty() {
+            match current_mode(rules)? {
+                Mode::Pass => return to.write_all(bytes).await,
+                Mode::Swallow => return Ok(()),
+                Mode::Hold => {
+                    let _ = rules.changed().await;
+                }
+                Mode::Delay(delay) => {
+                    sleep_until(arrived + delay).await;
+                    // Delayed bytes are already in flight, so they arrive unless a partition has begun.
+                    if current_mode(rules)? != Mode::Hold {
+                        return to.write_all(bytes).await;
+                    }
+                }
+                Mode::Drip => {
+                    let (drop, rest) = bytes.split_at(bytes.len().min(DRIP_BYTES));
+                    to.write_all(drop).await?;
+                    bytes = rest;
+                    sleep(DRIP_INTERVAL).await;
+                }
+                Mode::Reset => {
+                    to.write_all(&bytes[..bytes.len() / 2]).await?;
+                    to.as_ref().set_zero_linger()?;
+                    return Err(io::ErrorKind::ConnectionReset.into());
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Called when one end has closed the connection. If the connection is silent, the other end is
@@ -258,42 +311,4 @@ async fn read(mut from: OwnedReadHalf, to: &UnboundedSender<Item>) {
         let _ = to.send(Some((Instant::now(), rest)));
     }
     let _ = to.send(None);
-}
-
-async fn deliver(
-    arrived: Instant,
-    mut bytes: &[u8],
-    to: &mut OwnedWriteHalf,
-    rules: &mut watch::Receiver<Rules>,
-    mode: impl Fn(&Rules) -> Mode,
-) -> io::Result<()> {
-    while !bytes.is_empty() {
-        let now = mode(&rules.borrow_and_update());
-        match now {
-            Mode::Pass => return to.write_all(bytes).await,
-            Mode::Swallow => return Ok(()),
-            Mode::Hold => {
-                let _ = rules.changed().await;
-            }
-            Mode::Delay(delay) => {
-                sleep_until(arrived + delay).await;
-                // Delayed bytes are already in flight, so they arrive unless a partition has begun.
-                if mode(&rules.borrow_and_update()) != Mode::Hold {
-                    return to.write_all(bytes).await;
-                }
-            }
-            Mode::Drip => {
-                let (drop, rest) = bytes.split_at(bytes.len().min(DRIP_BYTES));
-                to.write_all(drop).await?;
-                bytes = rest;
-                sleep(DRIP_INTERVAL).await;
-            }
-            Mode::Reset => {
-                to.write_all(&bytes[..bytes.len() / 2]).await?;
-                to.as_ref().set_zero_linger()?;
-                return Err(io::ErrorKind::ConnectionReset.into());
-            }
-        }
-    }
-    Ok(())
 }

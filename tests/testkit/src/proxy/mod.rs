@@ -40,6 +40,8 @@ pub enum Mode {
 
 /// A proxy that forwards everything until it is told otherwise. It stops on drop.
 ///
+/// A rule applies to everything that is sent after the method that sets it has returned.
+///
 /// The connections that it accepts are numbered from 0.
 #[derive(Debug)]
 pub struct Proxy {
