@@ -14,8 +14,8 @@ if holder then
   end
   -- The key already holds our value, so an earlier attempt succeeded but its reply was lost. The
   -- caller measures its lease from this request, so give the key a full TTL again.
---#include at_least
-  redis.call('PEXPIRE', KEYS[1], at_least(KEYS[1], ARGV[2]))
+--#include extend
+  extend(ARGV[1], nil, ARGV[2])
 end
 local writer_key
 --#include number

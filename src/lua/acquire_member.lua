@@ -19,8 +19,8 @@ if holder then
   if redis.pcall('GET', KEYS[3]) == ARGV[1] then
     return {SECOND_NAME, 0}
   end
---#include at_least
-  redis.call('PEXPIRE', KEYS[1], at_least(KEYS[1], ARGV[2]))
+--#include extend
+  extend(ARGV[1], nil, ARGV[2])
 end
 local writer_key = KEYS[3]
 --#include number

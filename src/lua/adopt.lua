@@ -32,8 +32,12 @@ if not fence then
   return {BAD_COUNTER, 0}
 end
 if from == value then
-  extend(value, now, ARGV[2])
+  is_held = extend(value, now, ARGV[2], ARGV[7])
 else
-  replace(from, value, now, ARGV[2])
+  is_held = replace(from, value, now, ARGV[2], ARGV[7])
+end
+if not is_held then
+  take_out(value)
+  return {REMOVED, 0}
 end
 return {ADOPTED, fence}

@@ -34,6 +34,10 @@ end
 --#include dry_write
 if type(written) == 'table' and written.err then
   error(written.err, 0)
+elseif type(written) == 'table' then
+  -- The write was not a no-op, so the key has just expired.
+  redis.call('DEL', KEYS[1])
+  return {REMOVED, 1}
 end
 
 local is_declared = {}
@@ -80,8 +84,8 @@ end
 -- restores it.
 if ARGV[4] ~= '0' then
   local rest = redis.call('PTTL', KEYS[1])
-  if rest > 0 then
-    redis.call('PEXPIRE', KEYS[1], string.format('%.0f', rest))
+  if rest == -2 or (rest > 0 and redis.call('PEXPIRE', KEYS[1], string.format('%.0f', rest)) == 0) then
+    return {REMOVED, 1}
   end
 end
 

@@ -36,5 +36,8 @@ local fence = fence_of(ARGV[5], ARGV[7], value)
 if not fence then
   return {BAD_COUNTER, 0}
 end
-extend(value, now, ARGV[6])
+if not extend(value, now, ARGV[6], ARGV[8]) then
+  take_out(value)
+  return {NOT_OURS, 0}
+end
 return {KEPT, fence}

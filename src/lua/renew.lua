@@ -7,7 +7,9 @@ local held = redis.pcall('GET', KEYS[1])
 if held == ARGV[1] then
 --#include at_least
   -- Write even if the TTL is already long enough, because only a writable server can be trusted.
-  redis.call('PEXPIRE', KEYS[1], at_least(KEYS[1], ARGV[2]))
+  if redis.call('PEXPIRE', KEYS[1], at_least(KEYS[1], ARGV[2])) == 0 then
+    return REMOVED
+  end
   -- Read the key after the last write, so that the server keeps notifying this client of changes.
   redis.call('EXISTS', KEYS[1])
   return EXTENDED

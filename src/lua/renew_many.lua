@@ -11,11 +11,12 @@ for i, key in ipairs(KEYS) do
     local ttl = ARGV[2 * i]
     -- On Redis 7.0 and later, this one call is usually enough. The fallback always writes, because
     -- only a writable server can be trusted.
-    if redis.pcall('PEXPIRE', key, ttl, 'GT') ~= 1 then
+    local is_extended = redis.pcall('PEXPIRE', key, ttl, 'GT') == 1
+    if not is_extended then
 --#include at_least
-      redis.call('PEXPIRE', key, at_least(key, ttl))
+      is_extended = redis.call('PEXPIRE', key, at_least(key, ttl)) == 1
     end
-    replies[i] = EXTENDED
+    replies[i] = is_extended and EXTENDED or NOT_EXTENDED
   end
 end
 -- Read the keys after the last write, so that the server keeps notifying this client of changes.

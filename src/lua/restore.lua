@@ -1,6 +1,7 @@
 --#include writable fence fence_owner
 -- Restores a lock's key on a quorum server that has lost it, provided that the lock is free there.
--- Also raises the fencing counter if it is behind.
+-- Also raises the fencing counter if it is behind. A key that is already ours keeps its TTL, because
+-- the caller derives no deadline from the reply.
 -- KEYS as in acquire_member.lua
 -- ARGV[1] value   ARGV[2] ttl, ms   ARGV[3] first fencing token   ARGV[4] last fencing token
 -- Returns RESTORED, TAKEN if the lock has another holder, or REVOKED if force_release.lua took it

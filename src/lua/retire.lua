@@ -15,6 +15,6 @@ end
 -- Read the weight first, because it expires with the lease, and a short lease can expire while this
 -- script is running.
 local was_lost = lacks_weight(KEYS[5], ARGV[1], ARGV[5])
-leave_taken(ARGV[1], now, ARGV[2])
+local is_taken = leave_taken(ARGV[1], now, ARGV[2], ARGV[5])
 give_back(ARGV[3], ARGV[4])
-return was_lost and NOT_OURS or RELEASED
+return is_taken and not was_lost and RELEASED or NOT_OURS

@@ -12,10 +12,10 @@
 --   {GRANTED, first fencing token}
 --   {TAKEN, ms until the earliest lease expires}
 --   {BAD_COUNTER, 0}
---   {WEIGHT_LOST, first fencing token} if the value was already a holder but its weight is gone,
---     or if this is a delayed request from a writer that has since been downgraded
+--   {GRANT_LOST, first fencing token} if the value was already a holder but its weight or its lease
+--     is gone, or if this is a delayed request from a writer that has since been downgraded
 -- A server that is out of memory refuses the first write of a script, but never a later one.
-local TAKEN, GRANTED, BAD_COUNTER, WEIGHT_LOST = 0, 1, 3, 4
+local TAKEN, GRANTED, BAD_COUNTER, GRANT_LOST = 0, 1, 3, 4
 local value, floor = ARGV[1], ARGV[3]
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -55,33 +55,43 @@ if reply then
   local ends = string.format('%.0f', now + ARGV[2])
   local is_new = redis.call('ZADD', KEYS[1], 'NX', ends, value) == 1
   -- Never shorten the lease. See at_least.lua for the reason.
-  if not is_new and tonumber(redis.call('ZSCORE', KEYS[1], value)) < now + ARGV[2] then
+  if not is_new and tonumber(redis.call('ZSCORE', KEYS[1], value) or 0) < now + ARGV[2] then
     redis.call('ZADD', KEYS[1], ends, value)
   end
   local rest = ARGV[2]
   if first[1] then
-    local last = redis.call('ZRANGE', KEYS[1], '-1', '-1', 'WITHSCORES')[2]
+    local last = redis.call('ZRANGE', KEYS[1], '-1', '-1', 'WITHSCORES')[2] or ends
     rest = string.format('%.0f', math.ceil(math.min(last - now, MAX_LEASE)))
   elseif extra ~= '0' then
     -- Discard the weights left behind by previous holders.
     redis.call('DEL', KEYS[5])
     extra = '0'
   end
-  local is_heavy = ARGV[5] ~= '1'
+  local is_heavy, has_expired = ARGV[5] ~= '1', false
   if is_heavy and (is_new or not redis.call('HGET', KEYS[5], value)) then
     local own = ARGV[5] - 1
-    redis.call('HSET', KEYS[5], value, string.format('%.0f', own),
+    local new_fields = redis.call('HSET', KEYS[5], value, string.format('%.0f', own),
       '', string.format('%.0f', extra + own))
+    has_expired = new_fields == 2 and extra ~= '0'
   end
-  redis.call('PEXPIRE', KEYS[1], rest)
+  has_expired = redis.call('PEXPIRE', KEYS[1], rest) == 0 or has_expired
   if is_heavy or extra ~= '0' then
-    redis.call('PEXPIRE', KEYS[5], rest)
+    has_expired = redis.call('PEXPIRE', KEYS[5], rest) == 0 or has_expired
   end
   if is_reader then
     -- Make the counter outlive the last lease, as in expire_with_last.
-    redis.call('PEXPIRE', KEYS[2], string.format('%.0f', rest + COUNTER_TTL))
+    local counter_ttl = string.format('%.0f', rest + COUNTER_TTL)
+    if redis.call('PEXPIRE', KEYS[2], counter_ttl) == 0 then
+      redis.call('SET', KEYS[2], stored, 'PX', counter_ttl)
+    end
   end
-  return reply
+  if not has_expired then
+    return reply
+  end
+  -- The earlier leases have ended during this script, and a part of ours has expired with their
+  -- keys. Undo the rest, and start over on the slow path.
+  redis.call('ZREM', KEYS[1], value)
+  redis.call('DEL', KEYS[5])
 end
 --#include writable shared_queue weight shared_catch_up
 -- The slow path handles everything else: a lease has expired, there are or were waiters, the lock
@@ -110,9 +120,9 @@ end
 if is_holder then
   -- An earlier attempt succeeded but its reply was lost. The caller measures its lease from this
   -- request, so extend it.
-  extend(value, now, ARGV[2])
-else
-  put_in(value, weight, now + ARGV[2])
-  expire_with_last(now)
+  is_holder = extend(value, now, ARGV[2]) and not lacks_weight(KEYS[5], value, weight)
+  return {is_holder and GRANTED or GRANT_LOST, fence}
 end
-return {is_holder and lacks_weight(KEYS[5], value, weight) and WEIGHT_LOST or GRANTED, fence}
+put_in(value, weight, now + ARGV[2])
+finish_grants(now)
+return {GRANTED, fence}

@@ -19,6 +19,8 @@ remove_weight(ARGV[1])
 -- give_back resets the counter's TTL, so it must run before extend, which makes the counter outlive
 -- the lease.
 give_back(ARGV[3], ARGV[4])
-extend(ARGV[1], now, ARGV[5])
+if not extend(ARGV[1], now, ARGV[5]) then
+  return REMOVED
+end
 let_in(micros, nil, ARGV[2])
 return EXTENDED

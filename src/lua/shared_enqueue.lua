@@ -1,6 +1,6 @@
 --#include waiting shared_catch_up shared_holders
 -- The equivalent of enqueue.lua for shared locks. Like shared_acquire.lua, it can also return
--- {WEIGHT_LOST, first fencing token}. A reader's WAITING reply ends with the length of the queue,
+-- {GRANT_LOST, first fencing token}. A reader's WAITING reply ends with the length of the queue,
 -- unless it asks for another heartbeat to remove more dead waiters.
 -- ARGV[13], ARGV[14] for a reader or writer, `connected` and `restarted` (see shared_catch_up.lua).
 -- Writers pass them too, because a writer's heartbeat can grant the lock to readers.

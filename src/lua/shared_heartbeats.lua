@@ -32,8 +32,11 @@ if #records > 0 then
     return {}
   end
   first, arrived = first_waiter(now)
-  redis.call('PEXPIRE', KEYS[3], QUEUE_TTL)
-  redis.call('PEXPIRE', KEYS[4], QUEUE_TTL)
+  local extended = redis.call('PEXPIRE', KEYS[3], QUEUE_TTL) + redis.call('PEXPIRE', KEYS[4], QUEUE_TTL)
+  if first and extended < 2 then
+    -- The queue has expired during this script, so the waiters have to join it again.
+    return {}
+  end
 end
 
 -- Waiters have only left from the front, so most of them need no second lookup.
@@ -49,8 +52,7 @@ local function take_grant(value, record, code)
   if not fence then
     return false
   end
-  extend(value, now, ttl)
-  return {code, fence}
+  return extend(value, now, ttl, weight) and {code, fence}
 end
 
 local rest, length = until_first_end(now), redis.call('ZCARD', KEYS[3])

@@ -5,6 +5,7 @@ mod common;
 
 mod batch_scripts;
 mod foreign_keys;
+mod invariants;
 mod late_requests;
 mod lost_weights;
 mod lua_5_4;

@@ -1,22 +1,19 @@
---#include at_least wake_first
--- Functions that modify a mutex's lease. shared_holders.lua defines the same functions for shared
--- locks.
-
--- Extends the lease to a full TTL, unless it already lasts longer.
-local function extend(_, _, ttl)
-  redis.call('PEXPIRE', KEYS[1], at_least(KEYS[1], ttl))
-end
+--#include extend wake_first
+-- Functions that modify a mutex's lease. Shared locks have the same functions, mostly in
+-- shared_writes.lua. Those that write the lease return whether it still exists.
 
 -- Keeps the lock taken for another `rest` ms after its holder has released it, and lets the first
 -- waiter know when to try again.
 local function leave_taken(_, now, rest)
-  redis.call('PEXPIRE', KEYS[1], rest)
+  local is_taken = redis.call('PEXPIRE', KEYS[1], rest) == 1
   wake_first(now, now + rest)
+  return is_taken
 end
 
 -- Transfers the lease to another value.
 local function replace(_, value, _, ttl)
   redis.call('SET', KEYS[1], value, 'PX', ttl)
+  return true
 end
 
 -- Returns an error if the key holds something other than a mutex, so that the caller does not wait

@@ -17,8 +17,8 @@ if is_holder then
     return {BAD_COUNTER, 0}
   end
   -- The caller assumes that its lease lasts a full TTL from this request.
-  extend(value, now, ARGV[4])
-  return {lacks_weight(KEYS[5], value, ARGV[7]) and WEIGHT_LOST or GRANTED_EARLIER, fence}
+  is_holder = extend(value, now, ARGV[4]) and not lacks_weight(KEYS[5], value, ARGV[7])
+  return {is_holder and GRANTED_EARLIER or GRANT_LOST, fence}
 end
 take_place()
 local fence = let_in(micros, value)

@@ -34,8 +34,9 @@ local function remove_weight(value)
     return
   end
   redis.pcall('HDEL', KEYS[5], value)
-  if own < all and all < math.huge then
-    redis.pcall('HSET', KEYS[5], '', digits(all - own))
+  if own < all and all < math.huge and redis.pcall('HSET', KEYS[5], '', digits(all - own)) == 1 then
+    -- The weights have just expired, so that write has created a key without a TTL.
+    redis.pcall('HDEL', KEYS[5], '')
   end
 end
 
@@ -126,62 +127,8 @@ local function has_room(weight, limit)
   return held.count + held.extra + weight <= limit
 end
 
--- Adds a holder, unless the value already is one.
-local function put_in(value, weight, ends)
-  if redis.call('ZADD', KEYS[1], digits(ends), value) == 0 then
-    return
-  end
-  if held.count == 0 then
-    redis.call('DEL', KEYS[5])
-    held.family = family(value)
-  end
-  held.count = held.count + 1
-  held.ends = math.min(held.ends or ends, ends)
-  if weight > 1 then
-    held.extra = held.extra + weight - 1
-    redis.call('HSET', KEYS[5], value, digits(weight - 1), '', digits(held.extra))
-  end
-end
-
--- Sets the keys to expire with the last lease. The counter expires later, because all readers
--- between two writers must get the same token, however long they hold the lock. This is only called
--- after writing a lease, so there is always at least one.
-local function expire_with_last(now)
-  local last = redis.call('ZRANGE', KEYS[1], '-1', '-1', 'WITHSCORES')
-  local rest = math.ceil(math.max(1, math.min(last[2] - now, MAX_LEASE)))
-  redis.call('PEXPIRE', KEYS[1], digits(rest))
-  if type(redis.pcall('HGET', KEYS[5], '')) == 'string' then
-    redis.call('PEXPIRE', KEYS[5], digits(rest))
-  end
-  if family(last[1]) == 'rwlock' and stored_number(redis.pcall('GET', KEYS[2])) then
-    redis.call('PEXPIRE', KEYS[2], digits(rest + COUNTER_TTL))
-  end
-end
-
 -- Returns the time until the earliest lease expires, in ms.
 local function until_first_end(now)
   local rest = (held.ends or now) - now
   return math.ceil(math.max(0, math.min(rest, MAX_LEASE)))
-end
-
--- Extends a holder's lease to a full TTL, unless it already lasts longer.
-local function extend(value, now, ttl)
-  local ends = math.max(tonumber(redis.call('ZSCORE', KEYS[1], value)), now + ttl)
-  redis.call('ZADD', KEYS[1], digits(ends), value)
-  expire_with_last(now)
-end
-
--- Transfers a holder's lease to another value.
-local function replace(from, value, now, ttl)
-  redis.call('ZADD', KEYS[1], digits(now + ttl), value)
-  redis.call('ZREM', KEYS[1], from)
-  local more = excess(from)
-  if more == 0 or more == math.huge or string.sub(value, 1, 7) == 'reader:' then
-    remove_weight(from)
-  else
-    -- The sum does not change.
-    redis.call('HSET', KEYS[5], value, digits(more))
-    redis.call('HDEL', KEYS[5], from)
-  end
-  expire_with_last(now)
 end

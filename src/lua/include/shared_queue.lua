@@ -1,4 +1,4 @@
---#include places shared_holders fence grant wake_first
+--#include places shared_writes fence grant wake_first
 -- Functions that grant a shared lock to its waiters.
 -- KEYS as in waiters.lua and shared_holders.lua
 
@@ -21,7 +21,10 @@ local function fence_of(floor, count, value, is_holder)
         -- and readers would keep it from ever expiring.
         reserve(fence, 1)
       end
+      readers_token = fence
       return fence
+    elseif readers_token then
+      return readers_token
     end
     count = 1
   end
@@ -81,7 +84,7 @@ local function let_in(micros, caller, own, has_moved)
     end
   end
   if has_let_in then
-    expire_with_last(now)
+    finish_grants(now)
   end
   if has_moved then
     wake_first(now, held.ends, caller)
@@ -91,9 +94,9 @@ end
 
 -- Keeps a share taken for another `rest` ms after its holder has released it, and lets the first
 -- waiter know when to try again.
-local function leave_taken(value, now, rest)
-  redis.call('ZADD', KEYS[1], digits(now + rest), value)
-  expire_with_last(now)
+local function leave_taken(value, now, rest, weight)
+  local is_taken = set_end(value, now, now + rest, weight)
   survey(now)
   wake_first(now, held.ends)
+  return is_taken
 end

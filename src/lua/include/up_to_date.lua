@@ -11,6 +11,10 @@ if KEYS[4] or type(redis.pcall('GET', KEYS[1])) ~= 'string' then
 else
   -- This is only safe for a string, because on Kvrocks SET NX overwrites a key of another type.
   write = redis.pcall('SET', KEYS[1], '', 'NX', 'PX', '1')
+  if write and write.ok then
+    -- The key has just expired, and the empty value must not be reported as a holder.
+    redis.call('DEL', KEYS[1])
+  end
 end
 if type(write) == 'table' and string.find(write.err or '', 'READONLY', 1, true) then
   local info = redis.pcall('INFO', 'replication')

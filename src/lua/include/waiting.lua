@@ -24,10 +24,10 @@ local function wait(rest)
   local uuid = type(ahead) == 'string' and string.sub(ahead, 1, 36) or nil
   local first, arrived = first_waiter(now, value)
   local length = string.sub(value, 1, 7) == 'reader:' and redis.call('ZCARD', KEYS[3])
-  redis.call('PEXPIRE', KEYS[3], QUEUE_TTL)
-  redis.call('PEXPIRE', KEYS[4], QUEUE_TTL)
-  if first == '' then
-    -- There may be more dead waiters, so tell the caller to send another heartbeat immediately.
+  local extended = redis.call('PEXPIRE', KEYS[3], QUEUE_TTL) + redis.call('PEXPIRE', KEYS[4], QUEUE_TTL)
+  if first == '' or extended < 2 then
+    -- There may be more dead waiters, or the queue has expired during this script, so tell the caller
+    -- to send another heartbeat immediately.
     return {WAITING, 1, 0, 0}
   end
   return {WAITING, first == value and 1 or 0, rest, arrived or 0, length or uuid}

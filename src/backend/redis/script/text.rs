@@ -24,11 +24,11 @@ const FILES: &[(&str, &str)] = &files! {
         release renew renew_many restore retire shared_acquire shared_check shared_downgrade
         shared_enqueue shared_heartbeats shared_holder shared_renew shared_watch unwatch watch;
     "include/":
-        at_least clock_ahead count counter digits dry_write early_release expire_earlier fence
+        at_least clock_ahead count counter digits dry_write early_release expire_earlier extend fence
         fence_owner find grant heartbeat holder_value holders letting_in no_field number owned places queue
         record shared_catch_up shared_dry_write shared_early_release shared_family shared_find
-        shared_holders shared_lease shared_owned shared_queue shared_record shared_weight take
-        up_to_date waiters waiting wake_first weight writable;
+        shared_holders shared_lease shared_owned shared_queue shared_record shared_weight shared_writes
+        take up_to_date waiters waiting wake_first weight writable;
 };
 
 const SHARED: &str = "shared_";

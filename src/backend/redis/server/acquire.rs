@@ -25,7 +25,7 @@ const TAKEN: i64 = 0;
 const GRANTED: i64 = 1;
 const SECOND_NAME: i64 = 2;
 const BAD_COUNTER: i64 = 3;
-const WEIGHT_LOST: i64 = 4;
+const GRANT_LOST: i64 = 4;
 
 impl Server {
     pub(super) async fn acquire_mutex(
@@ -105,8 +105,8 @@ impl Server {
         let (reply, request) = self
             .send_acquire(slice::from_ref(claim), call, timeout)
             .await?;
-        if let [Value::Int(WEIGHT_LOST), _] = reply.items() {
-            let fault = self.refuse_grant_without_weight(&reply.connection, claim, timeout);
+        if let [Value::Int(GRANT_LOST), _] = reply.items() {
+            let fault = self.refuse_lost_grant(&reply.connection, claim, timeout);
             return Err(fault.await);
         }
         finish_attempt(&reply, request, fences, deadline).await

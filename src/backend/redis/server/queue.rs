@@ -25,7 +25,7 @@ const WAITING: i64 = 0;
 const GRANTED_NOW: i64 = 1;
 const GRANTED_EARLIER: i64 = 2;
 const BAD_COUNTER: i64 = 3;
-const WEIGHT_LOST: i64 = 4;
+const GRANT_LOST: i64 = 4;
 
 impl Server {
     /// Adds the claim to the queue, or keeps its place if it is already there.
@@ -168,8 +168,8 @@ impl Server {
                 }))
             }
             [Value::Int(BAD_COUNTER), _] => Err(reply.bad_counter(claim)),
-            [Value::Int(WEIGHT_LOST), _] => {
-                let fault = self.refuse_grant_without_weight(connection, claim, timeout);
+            [Value::Int(GRANT_LOST), _] => {
+                let fault = self.refuse_lost_grant(connection, claim, timeout);
                 return Err(fault.await);
             }
             _ => return Err(reply.unexpected()),

@@ -134,9 +134,13 @@ impl Reply {
     }
 }
 
-/// Converts a `PTTL` result. Returns `None` if it is negative, meaning that the key has no expiry.
+/// Converts a `PTTL` result. Returns `None` if the key has no expiry.
 pub(super) fn remaining(pttl: i64) -> Option<Duration> {
-    u64::try_from(pttl).ok().map(Duration::from_millis)
+    match pttl {
+        // The key has expired since the script read it.
+        -2 => Some(Duration::ZERO),
+        _ => u64::try_from(pttl).ok().map(Duration::from_millis),
+    }
 }
 
 /// Parses the item that a quorum server appends to a refusal.

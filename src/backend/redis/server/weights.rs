@@ -116,19 +116,19 @@ impl Server {
         }
     }
 
-    /// Releases a claim that lost its weight before it found out about its grant, and returns a
-    /// temporary fault so that the caller retries.
+    /// Releases a claim that lost its weight or its lease before it found out about its grant, and
+    /// returns a temporary fault so that the caller retries.
     ///
     /// The retry has to use a new claim, because this release could time out and then run after the
     /// next grant, which would break exclusion (P1).
-    pub(super) async fn refuse_grant_without_weight(
+    pub(super) async fn refuse_lost_grant(
         &self,
         connection: &Connection,
         claim: &Arc<Claim>,
         timeout: Duration,
     ) -> Fault {
         claim.set_spent();
-        let text = "the server granted the lock, but then lost its entry in the lock-weights key";
+        let text = "the server granted the lock, but then lost the lease or its entry in the lock-weights key";
         match Box::pin(self.leave_one(claim, timeout)).await {
             Ok(_) => Fault::no_reply(connection.server(), text),
             Err(fault) => fault,

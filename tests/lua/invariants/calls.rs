@@ -1,0 +1,154 @@
+//! How each script is called, and what its replies mean.
+
+use redis::Value;
+
+use super::states::*;
+
+/// What a script does when it succeeds.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Effect {
+    /// Gives any caller a lease with a full TTL.
+    Grants,
+    /// Sets the key on a quorum server, but does not extend one that exists.
+    Restores,
+    /// Gives the holder a full TTL.
+    Renews,
+    /// Gives the holder a full TTL and a new token, or releases the lock if there are waiters.
+    Keeps,
+    /// Gives the holder's lease, with a full TTL, to the value named "next".
+    Transfers,
+    /// Makes the holder's lease last for exactly one TTL.
+    Retires,
+    Releases,
+    /// Reports that the caller is a holder.
+    Confirms,
+    /// Does not depend on the caller, and changes no lease.
+    Inspects,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Reply {
+    Token(i64),
+    Success,
+    /// The caller has a place in the queue.
+    Waiting,
+    Failure,
+}
+
+impl Reply {
+    pub(super) fn is_success(self) -> bool {
+        matches!(self, Self::Token(_) | Self::Success)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Call {
+    pub(super) script: String,
+    pub(super) effect: Effect,
+    pub(super) keys: &'static [&'static str],
+    /// Separated by commas.
+    pub(super) arguments: String,
+}
+
+impl Call {
+    /// Returns the calls that the claim named "ours" can make.
+    #[rustfmt::skip]
+    pub(super) fn all(kind: Kind) -> Vec<Self> {
+        use Effect::*;
+
+        let is_mutex = kind == Kind::Mutex;
+        let [ours, next, former] = ["ours", "next", "former"].map(|name| kind.value(name));
+        let (weight, limit, record) = (kind.weight(), kind.limit(), kind.record());
+        let keys = &[LOCK, COUNTER, QUEUE, WAITERS, WEIGHTS][..if is_mutex { 4 } else { 5 }];
+        let mut calls = vec![
+            ("adopt", Transfers, keys, format!("{next},{TTL},{FLOOR},{ours},,,{weight}")),
+            // A retry, after the first request has replaced the former holder.
+            ("adopt", Keeps, keys, format!("{ours},{TTL},{FLOOR},{former},,,{weight}")),
+            ("check", Confirms, keys, format!("{ours},{weight}")),
+            ("commit", Confirms, &[LOCK, WEIGHTS], format!("1,0,{weight},1,{ours},0,1,PING")),
+            ("enqueue", Grants, keys, format!("{ours},{FLOOR},{}", record.replace(' ', ","))),
+            ("holder", Inspects, keys, ours.clone()),
+            ("leave", Releases, keys, format!("{ours},{weight}")),
+            ("release", Releases, keys, format!("{ours},{CHANNEL}")),
+            ("release", Releases, keys, format!("{ours},{CHANNEL},,,{weight}")),
+            ("renew", Renews, keys, format!("{ours},{TTL},{weight}")),
+            ("retire", Retires, keys, format!("{ours},{TTL},,,{weight}")),
+        ];
+        calls.push(match kind {
+            Kind::Mutex | Kind::Writer => ("keep", Keeps, keys, format!("{ours},,,,{FLOOR},{TTL},1,{weight}")),
+            _ => ("heartbeats", Grants, keys, format!("{FLOOR},,,{ours},{record}")),
+        });
+        if kind == Kind::Writer {
+            calls.push(("downgrade", Renews, keys, format!("{ours},,,,{TTL}")));
+        }
+        if is_mutex {
+            let member: &[&str] = &[LOCK, COUNTER, FENCE_OWNER, QUEUE, WAITERS];
+            let both = &[SECOND_LOCK, LOCK, SPARE, COUNTER, QUEUE, QUEUE, WAITERS, WAITERS];
+            let (second, token) = (SECOND_LOCK, AHEAD_OF_CLOCK + 1);
+            calls.extend([
+                ("acquire", Grants, keys, format!("{ours},{TTL},{FLOOR}")),
+                ("acquire_all", Grants, both, format!("{TTL},{FLOOR},1,{second},{ours}")),
+                ("acquire_member", Grants, member, format!("{ours},{TTL},{FLOOR}")),
+                ("batch", Grants, keys, format!("1,{TTL},,{ours},{FLOOR}")),
+                ("batch", Grants, member, format!("1,{TTL},,{ours},{FLOOR}")),
+                ("batch", Releases, keys, format!("0,0,,{ours}")),
+                ("check_many", Confirms, &both[..2], format!("{second},{ours}")),
+                ("commit", Confirms, &both[..2], format!("2,0,1,0,{second},{ours},0,1,PING")),
+                ("count_visit", Inspects, &[LOCK, SPARE], "2".to_owned()),
+                ("raise", Confirms, member, format!("{ours},{token},{token}")),
+                ("raise_all", Confirms, &[SECOND_LOCK, SPARE, LOCK, COUNTER], format!("{token},{second},{ours}")),
+                ("renew_many", Renews, &both[..2], format!("{second},{AGED},{ours},{TTL}")),
+                ("restore", Restores, member, format!("{ours},{TTL},{token},{token}")),
+                ("unwatch", Inspects, &[LOCK], String::new()),
+                ("watch", Inspects, &[LOCK], String::new()),
+            ]);
+        } else {
+            calls.push(("acquire", Grants, keys, format!("{ours},{TTL},{FLOOR},1,{weight},{limit}")));
+            calls.push(("watch", Inspects, keys, String::new()));
+        }
+        let family = if is_mutex { "" } else { "shared_" };
+        let call = |(name, effect, keys, arguments)| Self { script: format!("{family}{name}"), effect, keys, arguments };
+        calls.into_iter().map(call).collect()
+    }
+
+    /// Returns the name of the script, which is the same for mutexes and shared locks.
+    pub(super) fn name(&self) -> &str {
+        self.script.trim_start_matches("shared_")
+    }
+
+    pub(super) fn parse(&self, reply: &Value) -> Reply {
+        let name = match (self.name(), self.effect) {
+            ("batch", Effect::Grants) => "acquire",
+            ("batch", _) => "release",
+            (name, _) => name,
+        };
+        let reply = match (name, reply.as_sequence()) {
+            ("heartbeats", Some([behind, Value::Int(0), _])) => behind,
+            ("heartbeats", Some([_, own, _])) => own,
+            ("check_many" | "renew_many", Some([_, own])) => own,
+            _ => reply,
+        };
+        match (name, &numbers(reply)[..]) {
+            ("acquire" | "acquire_member", [1]) => Reply::Token(FLOOR),
+            ("acquire" | "acquire_member" | "adopt" | "keep", &[1, token])
+            | ("acquire_all", &[2, token])
+            | ("enqueue" | "heartbeats", &[1 | 2, token]) => Reply::Token(token),
+            ("raise" | "raise_all" | "restore", [1]) => Reply::Token(AHEAD_OF_CLOCK + 1),
+            // This asks for another heartbeat immediately.
+            ("enqueue" | "heartbeats", [0, 1, 0, 0]) => Reply::Failure,
+            ("enqueue" | "heartbeats", [0, ..]) => Reply::Waiting,
+            ("check" | "check_many", [-1..=i64::MAX])
+            | ("release" | "leave", [1 | 2])
+            | ("commit" | "downgrade" | "renew" | "renew_many" | "retire", [1]) => Reply::Success,
+            _ => Reply::Failure,
+        }
+    }
+}
+
+fn numbers(reply: &Value) -> Vec<i64> {
+    match reply {
+        Value::Int(number) => vec![*number],
+        Value::Array(items) => items.iter().flat_map(numbers).collect(),
+        _ => Vec::new(),
+    }
+}
