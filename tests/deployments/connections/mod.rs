@@ -3,4 +3,5 @@
 mod closed_connections;
 mod handshakes;
 mod idle_connections;
+mod other_protocols;
 mod out_of_sync_replies;

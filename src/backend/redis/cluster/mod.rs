@@ -19,6 +19,7 @@ mod refresh;
 mod shard;
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -70,6 +71,8 @@ pub(crate) struct Cluster {
     fault: Mutex<Option<Fault>>,
     /// Wakes the task that refreshes the slot map.
     refresh_needed: Notify,
+    /// Whether `connect` has succeeded, which shows that the announced addresses lead to Redis.
+    has_connected: AtomicBool,
     this: Weak<Self>,
 }
 
@@ -121,6 +124,7 @@ impl Cluster {
             changes: watch::Sender::new(()),
             fault: Mutex::default(),
             refresh_needed: Notify::new(),
+            has_connected: AtomicBool::new(false),
             this: Weak::clone(this),
         })
     }
@@ -305,6 +309,8 @@ impl Cluster {
             }
         }
         opened.finish_in_background();
+        self.has_connected
+            .fetch_or(outcome.is_ok(), Ordering::Relaxed);
         outcome.map_err(|fault| fault.unwrap_or_else(|| self.fault_while_waiting_for(&servers)))
     }
 }

@@ -1,5 +1,6 @@
 //! `Shard`, the connection endpoint for a server announced by a cluster.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use redis::{ConnectionInfo, Value};
@@ -58,6 +59,11 @@ impl Endpoint for Shard {
         let cluster = self.cluster.upgrade()?;
         let is_seed = cluster.seeds.iter().any(|seed| self.is_at(seed));
         (!is_seed).then(|| Arc::clone(&cluster.name))
+    }
+
+    fn is_in_connected_cluster(&self) -> bool {
+        let cluster = self.cluster.upgrade();
+        cluster.is_some_and(|cluster| cluster.has_connected.load(Ordering::Relaxed))
     }
 
     fn tag(&self) -> Option<String> {

@@ -118,6 +118,12 @@ pub(crate) fn is_permanent_connect_error(error: &RedisError) -> bool {
     is_not_redis || tls::is_refusal(error) || ErrorClass::on_request(error) == ErrorClass::Permanent
 }
 
+/// Returns `true` if the answer was in another protocol. At an address where Redis has answered
+/// before, this is an outage, because some proxies answer in HTTP while they have no server (P13).
+pub(crate) fn is_not_resp(error: &RedisError) -> bool {
+    error.kind() == ErrorKind::Parse && !was_cut_off(error)
+}
+
 /// Returns the reason why the server or the TLS handshake refused the request, if known.
 pub(crate) fn reason_of(error: &RedisError) -> Option<RefusalReason> {
     if tls::is_unknown_authority(error) {
@@ -127,7 +133,13 @@ pub(crate) fn reason_of(error: &RedisError) -> Option<RefusalReason> {
 }
 
 /// Converts a server or redis-rs error into a `Fault`.
-pub(crate) fn fault_of(is_permanent: bool, server: &Arc<str>, error: RedisError) -> Fault {
+pub(crate) fn fault_of(is_permanent: bool, server: &Arc<str>, mut error: RedisError) -> Fault {
+    if is_not_resp(&error) {
+        // redis-rs only reports the code of the first unexpected byte.
+        let text =
+            "the answer is not in the Redis protocol, so it may be from a proxy or another service";
+        error = RedisError::from((ErrorKind::Parse, text));
+    }
     let reason = reason_of(&error);
     Fault::new(is_permanent, server, error).because(reason)
 }

@@ -47,7 +47,8 @@ use uuid::Uuid;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::dial::connect;
 use crate::backend::redis::connection::error_class::{
-    Resp3Refusal, fault_of, is_login_refused, is_permanent_connect_error, is_protocol_mismatch,
+    Resp3Refusal, fault_of, is_login_refused, is_not_resp, is_permanent_connect_error,
+    is_protocol_mismatch,
 };
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
@@ -253,7 +254,7 @@ impl Connector {
         let deadline = deadline + target.dns_delay;
         let was_reached = self.was_reached();
         let opening = self.open_and_admit(&target, deadline);
-        let opened = if was_reached {
+        let opened = if self.is_address_proven() {
             opening.await
         } else {
             let (address, resolved) = (target.info.addr(), &target.addresses);
@@ -331,6 +332,11 @@ impl Connector {
     /// Returns `true` if a connection has ever been opened.
     fn was_reached(&self) -> bool {
         self.hang_threshold.lock().is_some()
+    }
+
+    /// Returns `true` if a wrong port or scheme has been ruled out.
+    fn is_address_proven(&self) -> bool {
+        self.was_reached() || self.endpoint.is_in_connected_cluster()
     }
 
     fn login(&self, target: &Target) -> Login {
@@ -515,7 +521,8 @@ impl Connector {
 
     /// Converts a redis-rs error during connection setup into a `Fault`.
     fn fault(&self, mut error: RedisError) -> Fault {
-        let is_permanent = is_permanent_connect_error(&error);
+        let is_outage = self.is_address_proven() && is_not_resp(&error);
+        let is_permanent = is_permanent_connect_error(&error) && !is_outage;
         if ServerError::parse(&error) == ServerError::NotLoggedIn {
             let text = format!("a password is needed, as in redis://:PASSWORD@HOST/ ({error})");
             error = redis::make_extension_error("NOAUTH".to_owned(), Some(text));

@@ -76,6 +76,12 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
         None
     }
 
+    /// Returns `true` if the server belongs to a cluster that the locker has connected to, even if
+    /// this pool has never reached it.
+    fn is_in_connected_cluster(&self) -> bool {
+        false
+    }
+
     /// In a cluster, returns a hash tag that maps to one of this server's slots. Messages on a
     /// channel with this tag go only to this server.
     fn tag(&self) -> Option<String> {
