@@ -59,14 +59,30 @@ end
 local redis = {call = numeric(redis.call), pcall = numeric(redis.pcall)}
 ";
 
+/// Runs `script`, and raises an error if it leaves a key without a TTL that was not like that before.
+const REQUIRE_TTLS: &str = "
+local function is_permanent(key)
+  return redis.pcall('PTTL', key) == -1 and redis.call('EXISTS', key) == 1
+end
+local was_permanent = {}
+for i, key in ipairs(KEYS) do was_permanent[i] = is_permanent(key) end
+local reply = script()
+for i, key in ipairs(KEYS) do
+  if is_permanent(key) and not was_permanent[i] then error(key .. ' is left without a TTL') end
+end
+return reply
+";
+
 /// Returns the source of a script as a locker sends it.
 pub fn source(name: &str) -> String {
     script::text(name, COUNTER_TTL_MILLIS)
 }
 
-/// Returns the source of a script, modified by [`strict`].
+/// Returns the source of a script, modified by [`strict`]. It also fails if it creates a key without
+/// a TTL, or removes a key's TTL.
 pub fn text(name: &str) -> String {
-    strict(&source(name))
+    let code = source(name);
+    strict(&format!("local function script()\n{code}end{REQUIRE_TTLS}"))
 }
 
 /// Makes a script fail if it passes a number to a command, which some servers would format in

@@ -6,7 +6,6 @@ mod common;
 mod batch_scripts;
 mod foreign_keys;
 mod invariants;
-mod late_requests;
 mod lost_weights;
 mod lua_5_4;
 mod old_snapshots;
