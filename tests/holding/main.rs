@@ -19,6 +19,7 @@ mod connect_timeout;
 mod connection_storms;
 mod connections;
 mod credentials;
+mod deadlines;
 mod descriptor_limit;
 mod dropped_guards;
 mod exclusion;
