@@ -274,6 +274,8 @@ async fn p14_an_unconfirmed_commit_is_in_doubt_and_not_repeated() {
 async fn p14_a_repeated_commit_that_changes_nothing_is_not_confirmed() {
     let pair = Pair::start();
     let proxy = Proxy::in_front_of(pair.master.port);
+    // Over RESP3, a new connection publishes a test message, which would give `WAIT` a write.
+    proxy.refuse_hello();
     let locker = builder().connect(proxy.url()).await.unwrap();
     let guards = [
         locker.mutex("mutex").lock().await.unwrap(),
@@ -284,10 +286,14 @@ async fn p14_a_repeated_commit_that_changes_nothing_is_not_confirmed() {
         let add = redis::pipe().sadd("done", guard.key()).clone();
         assert_unconfirmed(guard.commit::<()>(&add).await);
         proxy.cut();
+        let changes = || pair.master.info(&["INFO"], "rdb_changes_since_last_save");
+        let before = changes();
         // The first of these may still use the connection that was cut.
         for _ in 0..2 {
             assert_unconfirmed(guard.commit::<()>(&add).await);
         }
+        // Older servers wait even without a write, so check this too.
+        eventually("the commit has written something", || changes() != before).await;
         assert!(pair.master.exists(guard.key()) && !guard.is_lost());
     }
 }
