@@ -291,6 +291,38 @@ async fn p8_the_token_is_between_the_earlier_and_later_tokens_of_every_key() {
     }
 }
 
+/// The early keys are raised to the last key's token, which fails if a counter has moved past it.
+#[tokio::test]
+async fn p8_an_acquire_starts_over_if_it_cannot_raise_a_counter() {
+    for (store, keys) in stores() {
+        let (ours, theirs) = (store.locker().await, store.locker().await);
+        for early in &keys[..2] {
+            let holder = theirs.mutex(&keys[2]).lock().await.unwrap();
+            let waiter = wait_for(&ours.all(&keys));
+            store.until_waiting(&keys[2]).await;
+            let ahead = holder.fencing_token() + 3_600_000_000;
+            // The last key's token has to be the largest of the three.
+            for (key, counter) in [(&keys[2], ahead - 1_000_000), (early, ahead)] {
+                for server in store.servers(key) {
+                    server.command::<()>(&[
+                        "SET",
+                        &companion_key(key, "fence"),
+                        &counter.to_string(),
+                    ]);
+                }
+            }
+            drop(holder);
+            let guard = done(waiter).await;
+            assert!(
+                guard.fencing_token() > ahead,
+                "the token must exceed the counter of {early}"
+            );
+            drop(guard);
+            store.until_released(&keys).await;
+        }
+    }
+}
+
 #[tokio::test]
 async fn p4_removing_one_key_loses_the_lease_and_a_drop_frees_the_others() {
     for (store, keys) in stores() {
@@ -603,6 +635,25 @@ async fn p10_an_acquire_whose_reply_is_lost_leaks_no_key() {
     // The cleanup takes effect even though its reply is lost.
     assert_eq!(until_only_fences_are_left(&server).await, 3);
     proxy.pass();
+}
+
+#[tokio::test]
+async fn p10_keys_from_a_lost_reply_are_released_if_the_retry_is_refused() {
+    let server = Server::start();
+    let proxy = Proxy::in_front_of(server.port);
+    let builder = Locker::builder().ttl(100 * TTL).outage_limit(DEADLINE);
+    let keys = keys::<3>();
+    let all = builder.connect(proxy.url()).await.unwrap().all(&keys);
+    all.lock().await.unwrap().unlock().await.unwrap();
+    proxy.set(Mode::Pass, Mode::Hold);
+    let steal = async {
+        eventually("the request has run", || server.exists(&keys[0])).await;
+        server.command::<()>(&["SET", &keys[0], "theirs"]);
+        proxy.cut();
+        proxy.pass();
+    };
+    assert!(tokio::join!(all.try_lock(), steal).0.unwrap().is_none());
+    until_released([&server], &keys[1..]).await;
 }
 
 /// This also holds if the waiter wants a key other than the first one in the request.

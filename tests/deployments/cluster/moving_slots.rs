@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlease::{Error, Lock, LockGuard, Locker};
-use testkit::{Cluster, ClusterOptions, DEADLINE, Move, slot_of, until_all_released};
+use testkit::{Cluster, ClusterOptions, DEADLINE, Move, eventually, slot_of, until_all_released};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::common::stores::without_node_failures;
 use crate::common::waiters::{done, wait_for, within};
 use crate::common::watching::DAY;
 
@@ -232,4 +233,26 @@ async fn p13_all_operations_work_when_only_the_weights_have_moved() {
 #[tokio::test]
 async fn p13_all_operations_work_when_all_keys_have_moved_but_not_the_slot() {
     assert_all_operations_work(|_| true).await;
+}
+
+#[tokio::test]
+async fn p13_a_lock_follows_ask_to_a_new_master_without_slots() {
+    let mut cluster = Cluster::with(&without_node_failures());
+    let builder = Locker::builder().ttl(DAY).command_timeout(DEADLINE);
+    let locker = builder.cluster(cluster.urls()).await.unwrap();
+    let guard = locker.mutex("k").lock().await.unwrap();
+    let added = cluster.add("", None);
+    let node = &cluster.nodes[added];
+    let state = || node.info(&["CLUSTER", "INFO"], "cluster_state");
+    eventually("the new master is up", || state().as_deref() == Some("ok")).await;
+
+    let migration = cluster.move_slot(slot_of("k"), added);
+    migration.import();
+    migration.migrate();
+    migration.move_keys();
+    guard.extend(2 * DAY).await.unwrap();
+    migration.assign();
+    assert!(node.command::<u64>(&["TTL", "k"]) > DAY.as_secs());
+    guard.unlock().await.unwrap();
+    assert!(!node.exists("k"));
 }
