@@ -35,7 +35,13 @@ for i = 1, count do
     if string.sub(value, 1, 7) ~= 'permit:' and stored_number(redis.pcall('GET', counter)) then
       redis.call('PEXPIRE', counter, digits(rest + COUNTER_TTL))
     end
-    redis.call('ZADD', holders, digits(ends), value)
+    is_held = redis.call('ZADD', holders, digits(ends), value) == 0
+    if not is_held then
+      -- The new TTL has run out already, so that write has created a key without one.
+      redis.call('ZREM', holders, value)
+    end
+  end
+  if is_held then
     replies[i] = EXTENDED
   else
     replies[i] = type(ends) == 'table' and STOLEN or REMOVED

@@ -81,7 +81,10 @@ local function finish_grants(now)
       redis.call('HSET', KEYS[5], value, digits(weight - 1), '', digits(extra))
     end
   end
-  expire_with_last(now, 1)
+  if not expire_with_last(now, 1) then
+    -- The new leases have already ended too.
+    redis.call('DEL', KEYS[5])
+  end
 end
 
 -- Changes when a holder's lease ends.

@@ -20,6 +20,8 @@ pub(super) enum Effect {
     /// Makes the holder's lease last for exactly one TTL.
     Retires,
     Releases,
+    /// Removes every holder.
+    Clears,
     /// Reports that the caller is a holder.
     Confirms,
     /// Does not depend on the caller, and changes no lease.
@@ -67,6 +69,8 @@ impl Call {
             ("check", Confirms, keys, format!("{ours},{weight}")),
             ("commit", Confirms, &[LOCK, WEIGHTS], format!("1,0,{weight},1,{ours},0,1,PING")),
             ("enqueue", Grants, keys, format!("{ours},{FLOOR},{}", record.replace(' ', ","))),
+            ("force_release", Clears, keys, String::new()),
+            ("force_release_owner", Releases, keys, ",ours".to_owned()),
             ("holder", Inspects, keys, ours.clone()),
             ("leave", Releases, keys, format!("{ours},{weight}")),
             ("release", Releases, keys, format!("{ours},{CHANNEL}")),
@@ -83,6 +87,7 @@ impl Call {
         }
         if is_mutex {
             let member: &[&str] = &[LOCK, COUNTER, FENCE_OWNER, QUEUE, WAITERS];
+            let forced: &[&str] = &[LOCK, COUNTER, QUEUE, WAITERS, FENCE_OWNER];
             let both = &[SECOND_LOCK, LOCK, SPARE, COUNTER, QUEUE, QUEUE, WAITERS, WAITERS];
             let (second, token) = (SECOND_LOCK, AHEAD_OF_CLOCK + 1);
             calls.extend([
@@ -95,6 +100,8 @@ impl Call {
                 ("check_many", Confirms, &both[..2], format!("{second},{ours}")),
                 ("commit", Confirms, &both[..2], format!("2,0,1,0,{second},{ours},0,1,PING")),
                 ("count_visit", Inspects, &[LOCK, SPARE], "2".to_owned()),
+                ("force_release", Clears, forced, "quorum".to_owned()),
+                ("force_release_owner", Releases, forced, "quorum,ours".to_owned()),
                 ("raise", Confirms, member, format!("{ours},{token},{token}")),
                 ("raise_all", Confirms, &[SECOND_LOCK, SPARE, LOCK, COUNTER], format!("{token},{second},{ours}")),
                 ("renew_many", Renews, &both[..2], format!("{second},{AGED},{ours},{TTL}")),
@@ -138,7 +145,7 @@ impl Call {
             ("enqueue" | "heartbeats", [0, 1, 0, 0]) => Reply::Failure,
             ("enqueue" | "heartbeats", [0, ..]) => Reply::Waiting,
             ("check" | "check_many", [-1..=i64::MAX])
-            | ("release" | "leave", [1 | 2])
+            | ("release" | "leave" | "force_release_owner", [1 | 2])
             | ("commit" | "downgrade" | "renew" | "renew_many" | "retire", [1]) => Reply::Success,
             _ => Reply::Failure,
         }

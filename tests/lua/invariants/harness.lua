@@ -3,7 +3,8 @@
 -- KEYS every key that the script may use, starting with those of shared_acquire.lua
 -- ARGV[1] the commands that store the state, one per line, with tabs between words. `@N` is a time.
 -- ARGV[2] the keys to delete before the script's command number ARGV[3], unless it has set their TTL
--- ARGV[4] 1 to hide the server's version   ARGV[5], ARGV[6] the script's KEYS and ARGV
+-- ARGV[4] the number of a command before which the lock key expires, even if the script has set its TTL
+-- ARGV[5] 1 to hide the server's version   ARGV[6], ARGV[7] the script's KEYS and ARGV
 
 local function split(text, separator)
   local parts = {}
@@ -32,6 +33,8 @@ end
 
 -- For each command, its key if that could still have expired.
 local at_risk, expired, messages = {}, {}, {}
+-- The numbers of the commands that use the lock key after the script has set its TTL.
+local after_extension = {}
 local function wrap(call)
   return function(command, key, ...)
     at_risk[#at_risk + 1] = can_expire[key or ''] and key or ''
@@ -39,6 +42,12 @@ local function wrap(call)
       if can_expire[expiring] then
         redis.call('DEL', expiring)
         expired[#expired + 1] = expiring
+      end
+    end
+    if key == KEYS[1] and not can_expire[key] and redis.call('PTTL', key) > 0 then
+      after_extension[#after_extension + 1] = #at_risk
+      if #at_risk == tonumber(ARGV[4]) then
+        redis.call('DEL', key)
       end
     end
     if not key then
@@ -59,9 +68,9 @@ end
 local wrapped = {
   call = wrap(redis.call),
   pcall = wrap(redis.pcall),
-  REDIS_VERSION_NUM = ARGV[4] ~= '1' and redis.REDIS_VERSION_NUM or nil,
+  REDIS_VERSION_NUM = ARGV[5] ~= '1' and redis.REDIS_VERSION_NUM or nil,
 }
-local reply = script(wrapped, split(ARGV[5], '\t'), split(ARGV[6], '\t'))
+local reply = script(wrapped, split(ARGV[6], '\t'), split(ARGV[7], '\t'))
 
 -- When each key expires. Reading the clock last means that this is never too early.
 local expiries, expiry_of = {}, {}
@@ -83,6 +92,6 @@ if leases.err then
   leases = {redis.call('GET', KEYS[1]), expiry_of[KEYS[1]]}
 end
 return {
-  reply, at_risk, expired, messages, expiries, leases, redis.call('HGETALL', KEYS[5]), redis.call('GET', KEYS[2]),
-  redis.call('ZRANGE', KEYS[3], '0', '-1'), redis.call('HKEYS', KEYS[4]), clock() - start,
+  reply, at_risk, after_extension, expired, messages, expiries, leases, redis.call('HGETALL', KEYS[5]),
+  redis.call('GET', KEYS[2]), redis.call('ZRANGE', KEYS[3], '0', '-1'), redis.call('HKEYS', KEYS[4]), clock() - start,
 }

@@ -27,6 +27,8 @@ pub(super) struct Conditions {
     pub(super) hides_version: bool,
     /// The keys that expire, and the number of the command before which they do.
     pub(super) expiry: Option<(&'static [&'static str], usize)>,
+    /// The number of the command before which the lock key's new TTL runs out, or 0.
+    pub(super) stall: usize,
 }
 
 /// A call and its results. Times are in milliseconds since the call started.
@@ -38,6 +40,8 @@ pub(super) struct Run<'a> {
     pub(super) reply: Reply,
     /// For each command, its key if that could still have expired.
     pub(super) at_risk: Vec<String>,
+    /// The numbers of the commands that use the lock key after the script has set its TTL.
+    pub(super) after_extension: Vec<usize>,
     /// The keys that expired during the script.
     pub(super) expired: Vec<String>,
     pub(super) messages: Vec<String>,
@@ -86,12 +90,14 @@ impl Harness {
         let results = script
             .key(&KEYS)
             .arg(before.commands())
-            .arg((expiring.join("\t"), command, conditions.hides_version))
+            .arg((expiring.join("\t"), command, conditions.stall))
+            .arg(conditions.hides_version)
             .arg((call.keys.join("\t"), call.arguments.replace(',', "\t")))
-            .invoke::<(Value, _, _, _, _, _, _, _, _, _, _)>(&mut self.connection);
+            .invoke::<(Value, _, _, _, _, _, _, _, _, _, _, _)>(&mut self.connection);
         let (
             reply,
             at_risk,
+            after_extension,
             expired,
             messages,
             expiries,
@@ -108,6 +114,7 @@ impl Harness {
             conditions,
             reply: call.parse(&reply),
             at_risk,
+            after_extension,
             expired,
             messages,
             expiries,

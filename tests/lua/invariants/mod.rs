@@ -23,17 +23,39 @@ fn p1_a_key_that_expires_during_a_script_is_never_granted_or_renewed() {
         for call in &Call::all(state.kind) {
             let mut conditions = Conditions {
                 hides_version: true,
-                expiry: None,
+                ..Conditions::default()
             };
             let undisturbed = harness.run(call, state, conditions);
+            check_stalls(&mut harness, &undisturbed);
             for (command, key) in (1..).zip(&undisturbed.at_risk) {
                 // Expiring before a command on another key is the same as expiring after it.
                 for keys in expiring.iter().filter(|keys| keys.contains(&key.as_str())) {
                     conditions.expiry = Some((keys, command));
-                    harness.run(call, state, conditions).check();
+                    let run = harness.run(call, state, conditions);
+                    run.check();
+                    // The scripts then write their new leases again.
+                    if run.expired == [WEIGHTS] && !run.messages.is_empty() {
+                        check_stalls(&mut harness, &run);
+                    }
                 }
             }
         }
+    }
+}
+
+/// Repeats a run with stalls that outlast the TTL that the script has just set. Its leases have then
+/// expired for their holders too, so what matters is that it leaves nothing behind.
+fn check_stalls(harness: &mut Harness, run: &Run<'_>) {
+    for &stall in &run.after_extension {
+        let conditions = Conditions {
+            stall,
+            ..run.conditions
+        };
+        let run = harness.run(run.call, run.before, conditions);
+        run.expect(
+            run.call.effect != Effect::Renews || !run.leases.contains_key(&run.ours()),
+            "P7: a renewal must not recreate a lease",
+        );
     }
 }
 
@@ -49,7 +71,7 @@ fn p6_only_the_owner_succeeds_and_redis_outlasts_every_lease() {
             {
                 let conditions = Conditions {
                     hides_version,
-                    expiry: None,
+                    ..Conditions::default()
                 };
                 harness.run(call, state, conditions).check();
             }
@@ -150,7 +172,17 @@ impl Run<'_> {
 
     fn check_ownership(&self) {
         let (effect, is_ours) = (self.call.effect, self.before.is_ours());
-        if matches!(effect, Effect::Grants | Effect::Restores | Effect::Inspects) {
+        if effect == Effect::Clears {
+            let mut earlier = self.before.leases();
+            self.expect(
+                earlier.all(|(value, ..)| !self.leases.contains_key(&value)),
+                "a forced release must remove every holder",
+            );
+        }
+        if matches!(
+            effect,
+            Effect::Grants | Effect::Restores | Effect::Clears | Effect::Inspects
+        ) {
             return;
         }
         // A release also removes an expired share. The guard's own deadline has passed by then.
@@ -177,7 +209,8 @@ impl Run<'_> {
     }
 
     fn check_earlier_leases(&self) {
-        if self.has_expired(LOCK) || self.has_expired(WEIGHTS) {
+        if self.has_expired(LOCK) || self.has_expired(WEIGHTS) || self.call.effect == Effect::Clears
+        {
             return;
         }
         let ends_ours = matches!(

@@ -55,13 +55,15 @@ impl Kind {
         }
     }
 
+    /// Returns a value that has `name` as its owner label.
     pub(super) fn value(self, name: &str) -> String {
-        match self {
-            Self::Mutex => name.to_owned(),
-            Self::Reader => format!("reader:{name}"),
-            Self::Writer => format!("writer:{name}"),
-            Self::Permits(_) => format!("permit:{name}"),
-        }
+        let prefix = match self {
+            Self::Mutex => "",
+            Self::Reader => "reader:",
+            Self::Writer => "writer:",
+            Self::Permits(_) => "permit:",
+        };
+        format!("{prefix}00000000-0000-4000-8000-000000000000:{name}")
     }
 
     /// Returns a waiter's record, without the time of its heartbeat.
