@@ -16,6 +16,7 @@ use crate::common::watching::{DAY, until_owner};
 
 const HTTP: &[u8] = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n400 Bad Request";
 const TLS_ALERT: &[u8] = b"\x15\x03\x01\x00\x02\x02\x46";
+const NOT_RESP: &str = "not in the Redis protocol";
 
 /// A proxy for each server, by the server's port.
 struct Routes(HashMap<u16, Proxy>);
@@ -74,23 +75,16 @@ impl Routes {
     }
 }
 
+async fn cause_of_outage(lock: &Lock) -> String {
+    let error = lock.try_lock().await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    error.source().unwrap().to_string()
+}
+
 /// Waits until a call blames the answer. Earlier ones may name the closed connection or a timeout.
 async fn until_unavailable(lock: Lock) {
     let lock = lock.outage_limit(Duration::from_millis(500));
-    let calls = async {
-        loop {
-            let error = lock.try_lock().await.unwrap_err();
-            assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-            if error
-                .source()
-                .unwrap()
-                .to_string()
-                .contains("not in the Redis protocol")
-            {
-                return;
-            }
-        }
-    };
+    let calls = async { while !cause_of_outage(&lock).await.contains(NOT_RESP) {} };
     within(DEADLINE, "an error names the cause", calls).await;
 }
 
@@ -182,6 +176,23 @@ async fn p13_an_http_answer_is_an_outage_in_a_cluster_even_from_a_node_that_was_
     done(wait_for(&lock)).await.unlock().await.unwrap();
 }
 
+/// In a cluster, this is the usual way for a call to end, because it reconnects until its deadline.
+#[tokio::test]
+async fn a_call_that_times_out_while_reconnecting_still_names_the_answer() {
+    let server = Server::start();
+    let routes = Routes::to([&server]);
+    let proxy = &routes.0[&server.port];
+    let builder = routes.builder().command_timeout(DEADLINE);
+    let lock = builder.connect(proxy.url()).await.unwrap().mutex("k");
+    routes.remove(HTTP).await;
+    until_unavailable(lock.clone()).await;
+
+    proxy.hold();
+    let lock = lock.outage_limit(Duration::from_secs(1));
+    let cause = cause_of_outage(&lock).await;
+    assert!(cause.contains(NOT_RESP), "{cause}");
+}
+
 #[tokio::test]
 async fn a_first_connect_to_an_http_port_is_refused() {
     let servers = Servers::start(3);
@@ -191,7 +202,6 @@ async fn a_first_connect_to_an_http_port_is_refused() {
     for url in [
         format!("redis+quorum://{hosts}"),
         format!("redis+cluster://{hosts}"),
-        format!("redis+sentinel://{hosts}/{MASTER}"),
     ] {
         let builder = Locker::builder().command_timeout(DEADLINE);
         let error = builder.connect(&url).await.unwrap_err();

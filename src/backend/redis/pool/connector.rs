@@ -104,6 +104,9 @@ pub(crate) struct Connector {
     resp2_until: Mutex<Option<Instant>>,
     /// Whether pub/sub pushes were dropped in transit, or arrived as ordinary replies.
     pub(super) drops_pushes: AtomicBool,
+    /// Whether the last answer was not in the Redis protocol. A call often runs out of time during
+    /// the next attempt, and its error should still name that cause.
+    had_foreign_answer: AtomicBool,
     pub(super) push_warnings: PushWarnings,
     /// Throttles the warning that the server does not support user names.
     user_warning: Throttle,
@@ -174,6 +177,7 @@ impl Connector {
             hang_threshold: Mutex::default(),
             resp2_until: Mutex::default(),
             drops_pushes: AtomicBool::new(false),
+            had_foreign_answer: AtomicBool::new(false),
             push_warnings: PushWarnings::default(),
             user_warning: Throttle::once(),
             login_refusals: Arc::new(login_refusals),
@@ -267,6 +271,7 @@ impl Connector {
             Ok(connection) => {
                 let took = began.elapsed().saturating_sub(target.dns_delay);
                 *self.hang_threshold.lock() = Some(MIN_HANG_TIME.max(3 * took));
+                self.had_foreign_answer.store(false, Ordering::Relaxed);
                 return Ok(connection);
             }
             Err(fault) => self.on_failure(fault, &target.server, target.info.addr()),
@@ -515,13 +520,24 @@ impl Connector {
                 };
                 Connection::new(dialled, health, channel, speaks_resp3)
             })),
-            Err(_) => Err(Fault::no_reply(&target.server, "no connection in time")),
+            Err(_) => Err(self.timeout_fault(&target.server)),
         }
+    }
+
+    /// Returns the fault for a connection that did not open in time.
+    pub(super) fn timeout_fault(&self, server: &Arc<str>) -> Fault {
+        let text = if self.had_foreign_answer.load(Ordering::Relaxed) {
+            "no connection in time, and the last answer was not in the Redis protocol"
+        } else {
+            "no connection in time"
+        };
+        Fault::no_reply(server, text)
     }
 
     /// Converts a redis-rs error during connection setup into a `Fault`.
     fn fault(&self, mut error: RedisError) -> Fault {
         let is_outage = self.is_address_proven() && is_not_resp(&error);
+        self.had_foreign_answer.store(is_outage, Ordering::Relaxed);
         let is_permanent = is_permanent_connect_error(&error) && !is_outage;
         if ServerError::parse(&error) == ServerError::NotLoggedIn {
             let text = format!("a password is needed, as in redis://:PASSWORD@HOST/ ({error})");
