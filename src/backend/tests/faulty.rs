@@ -13,16 +13,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use redis::Pipeline;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use crate::backend::memory::Memory;
+use crate::backend::reply::{Committed, MultiKeyReply};
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing, PatientClaim, Replies,
+    HeartbeatReply, IfTaken, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing, PatientClaim,
+    Replies,
 };
 use crate::error::{Cause, Fault, LostReason};
-use crate::types::holder::Holders;
+use crate::types::holder::{Holder, Holders};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::util::clock::Clock;
@@ -64,6 +67,8 @@ const REMOVED: LeaseStatus = LeaseStatus::Lost(LostReason::Removed);
 pub(crate) struct Faulty {
     /// The underlying store. Use it directly to bypass the injected faults.
     pub(crate) memory: Arc<Memory>,
+    /// The tokens that each of a quorum's repairs has asked for, which `memory` ignores.
+    pub(crate) restored_fences: Mutex<Vec<Fences>>,
     state: Mutex<FaultyState>,
     fault_changed: Notify,
 }
@@ -73,6 +78,7 @@ struct FaultyState {
     /// The faults for the next counted requests. Once these are used up, `always` applies.
     next: VecDeque<InjectedFault>,
     always: Option<InjectedFault>,
+    can_acquire_together: bool,
     acquires: u32,
     renewals: u32,
     checks: u32,
@@ -94,6 +100,7 @@ impl Faulty {
     pub(crate) fn in_front_of(memory: Arc<Memory>) -> Arc<Self> {
         Arc::new(Self {
             memory,
+            restored_fences: Mutex::default(),
             state: Mutex::default(),
             fault_changed: Notify::new(),
         })
@@ -106,6 +113,11 @@ impl Faulty {
     pub(crate) fn always(&self, fault: Option<InjectedFault>) {
         self.state.lock().always = fault;
         self.fault_changed.notify_waiters();
+    }
+
+    /// Lets several keys share a request, as they do on a single Redis server.
+    pub(crate) fn allow_multi_key_requests(&self) {
+        self.state.lock().can_acquire_together = true;
     }
 
     /// Stops injecting faults.
@@ -187,6 +199,41 @@ impl Faulty {
             self.state.lock().in_doubt.remove(&claim.value);
         }
         reply
+    }
+
+    /// Acquires several keys, as `acquire_all.lua` does.
+    async fn take_keys(
+        &self,
+        claims: &[Arc<Claim>],
+        if_taken: IfTaken,
+    ) -> Result<MultiKeyReply, Fault> {
+        let mut count = 0;
+        for claim in claims {
+            let holders = self
+                .memory
+                .holders(&claim.key, Kind::Mutex, 1, Duration::ZERO);
+            let is_ours = |holder: &Holder| holder.value == claim.value.as_bytes();
+            if !holders.await?.holders.iter().all(is_ours) {
+                break;
+            }
+            count += 1;
+        }
+        if count < claims.len() && if_taken == IfTaken::TakeNone {
+            count = 0;
+        }
+        let mut reply = MultiKeyReply {
+            count,
+            fence: 0,
+            deadline: claims[0].deadline(self.memory.clock().now()),
+        };
+        for claim in &claims[..count] {
+            let attempt = self.memory.acquire(claim, Fences::floor(1), Duration::ZERO);
+            let Attempt::Granted { fences, .. } = attempt.await? else {
+                panic!("a key without a holder should have no waiters");
+            };
+            reply.fence = fences.first;
+        }
+        Ok(reply)
     }
 
     /// Sends a counted request. `not_ours` is the reply to give under
@@ -304,7 +351,28 @@ impl Backend for Faulty {
     }
 
     fn supports(&self, feature: Feature) -> Result<(), &'static str> {
-        self.memory.supports(feature)
+        match feature {
+            Feature::Commit => Ok(()),
+            _ => self.memory.supports(feature),
+        }
+    }
+
+    /// Checks that the locks are ours, but runs no commands.
+    fn commit<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        _pipeline: &'a Pipeline,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Committed> {
+        self.request_uncounted("commit", timeout, async move {
+            for (index, claim) in claims.iter().enumerate() {
+                let status = self.memory.check(slice::from_ref(claim), timeout).only();
+                if let LeaseStatus::Lost(reason) = status.await? {
+                    return Ok(Committed::NotOurs(index, reason));
+                }
+            }
+            Ok(Committed::Executed(Vec::new()))
+        })
     }
 
     fn raise_all<'a>(
@@ -328,6 +396,31 @@ impl Backend for Faulty {
     ) -> BackendFuture<'a, Attempt> {
         let call = async move { self.memory.acquire(claim, fences, timeout).await };
         Box::pin(self.request_grant("acquire", claim, timeout, call))
+    }
+
+    fn can_acquire_together(&self, _one: &Key, _other: &Key) -> bool {
+        self.state.lock().can_acquire_together
+    }
+
+    /// All of these requests share a connection, so a reply shows that the earlier ones have run.
+    fn acquire_all<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        _floor: u64,
+        if_taken: IfTaken,
+        timeout: Duration,
+    ) -> BackendFuture<'a, MultiKeyReply> {
+        Box::pin(async move {
+            let fault = self.fault(|state| &mut state.acquires);
+            let values = claims.iter().map(|claim| Arc::clone(&claim.value));
+            self.state.lock().in_doubt.extend(values);
+            let call = Box::pin(self.take_keys(claims, if_taken));
+            let reply = self
+                .reply("acquire_all", fault, timeout, None, call)
+                .await?;
+            claims.iter().for_each(|claim| self.forget(claim));
+            Ok(reply)
+        })
     }
 
     fn release_in_doubt(&self, claim: &Arc<Claim>) -> Option<Vec<FollowUpRelease>> {

@@ -76,3 +76,35 @@ async fn a_late_voter_replaces_a_member_that_fails_during_the_write_back() {
     let _claim = f.granted("a").await;
     assert!(start.elapsed() < TIMEOUT);
 }
+
+/// Makes a member lose the key, and returns the last token that its repair reserves.
+async fn token_after_repair(f: &Fixture, claim: &Arc<Claim>, member: usize) -> u64 {
+    f.remove_key_at(member);
+    let renewal = f.quorum.renew_one(claim, Listen::Yes, TIMEOUT);
+    renewal.await.unwrap();
+    tokio::time::sleep(TIMEOUT).await;
+    let fences = f.stores[member].restored_fences.lock().pop();
+    let fences = fences.expect("the member should be repaired");
+    fences.first + fences.count - 1
+}
+
+/// The repaired member may be the only one that the next holder's majority shares with ours.
+#[tokio::test(start_paused = true)]
+async fn p8_a_repair_restores_the_largest_token_that_the_holder_may_use() {
+    for member in 0..3 {
+        let f = with_a_write_back_and_a_late_vote(TIMEOUT / 2).await;
+        let claim = f.claim("a");
+        let attempt = f.quorum.acquire(&claim, Fences::floor(5), TIMEOUT).await;
+        let Ok(Attempt::Granted { fences, .. }) = attempt else {
+            panic!("{attempt:?}");
+        };
+        tokio::time::sleep(TIMEOUT).await;
+        let reserved = fences.first + fences.count - 1;
+        assert!(token_after_repair(&f, &claim, member).await >= reserved);
+
+        let common = reserved + 1_000;
+        let raised = f.quorum.raise_all(slice::from_ref(&claim), common, TIMEOUT);
+        assert!(raised.only().await.unwrap());
+        assert!(token_after_repair(&f, &claim, member).await >= common);
+    }
+}

@@ -40,6 +40,7 @@ impl Member for Faulty {
             if self.calls("force_release") > 0 {
                 return Ok(Restoration::Revoked);
             }
+            self.restored_fences.lock().push(fences);
             Ok(match self.memory.acquire(claim, fences, timeout).await? {
                 Attempt::Granted { .. } => Restoration::Restored,
                 Attempt::NotGranted { .. } => Restoration::Taken,

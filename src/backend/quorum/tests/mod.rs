@@ -1,6 +1,7 @@
 //! Tests the quorum with fault-injecting in-memory stores and a paused clock.
 
 mod claim_state;
+mod deadline;
 mod fence;
 mod holder;
 pub(crate) mod link;
