@@ -60,3 +60,25 @@ fn joining_copies_the_deadline_of_a_grant_to_every_member() {
     assert!(f.table.join(&group, &mut leases, 1, &f.options()));
     assert_eq!(free.claim.granted_until(), deadline);
 }
+
+#[test]
+fn p5_a_group_is_not_joined_if_a_members_lease_has_expired() {
+    for has_late_renewal in [false, true] {
+        for expired in 0..2 {
+            let f = fixture(true);
+            let group = Arc::<Group>::default();
+            let holders = [f.hold(), f.with_key("l").hold()];
+            for holder in &holders {
+                f.table.enter_group(&group, holder);
+            }
+            let renewed_until = f.clock.now() + 2 * TTL;
+            holders[1 - expired].renewed(renewed_until, Requester::Watchdog);
+            f.clock.advance(TTL);
+            if has_late_renewal {
+                holders[expired].renewed(renewed_until, Requester::Watchdog);
+            }
+            let mut leases = holders.each_ref().map(|holder| holder.held.clone());
+            assert!(!f.table.join(&group, &mut leases, 1, &f.options()));
+        }
+    }
+}

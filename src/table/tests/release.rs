@@ -352,3 +352,42 @@ fn p9_the_turn_ends_even_if_a_renewal_is_refused_during_a_keep_request() {
     f.table.end_turn(&removed.holder.unwrap());
     assert!(waiter.is_called_to_contend());
 }
+
+/// Something that a holder does with its lease.
+type HolderCall = fn(&LockTable, &LeaseRef);
+
+#[test]
+fn p6_a_former_holder_cannot_affect_the_lease_that_it_handed_over() {
+    let calls: [(&str, HolderCall); 5] = [
+        ("release", |table, held| drop(table.release(held))),
+        ("remove", |table, held| drop(table.remove_lease(held))),
+        ("downgrade", LockTable::begin_downgrade),
+        ("begin a commit", LockTable::begin_commit),
+        ("end a commit", LockTable::end_commit),
+    ];
+    for (name, call) in calls {
+        for kind in [Kind::Mutex, Kind::Writer] {
+            let f = Fixture::new().with_kind(kind);
+            let (holder, mut successor, mut last) = (f.hold(), f.behind(), f.behind());
+            let former = holder.held.clone();
+            drop(holder);
+            let successor = successor.expect_handover();
+            assert!(former.lease.was_released());
+
+            call(&f.table, &former);
+            let held = f.table.leases_on(&f.key);
+            assert!(
+                matches!(&held[..], [held] if Arc::ptr_eq(&held.lease, &successor.lease)),
+                "{name}: the successor must keep its lease"
+            );
+            assert!(!successor.lease.is_lost() && !successor.lease.was_released());
+            assert!(
+                last.poll().is_pending(),
+                "{name}: the successor must keep its turn"
+            );
+            drop(successor);
+            drop(last.expect_handover());
+            f.assert_nothing_left();
+        }
+    }
+}

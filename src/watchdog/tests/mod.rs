@@ -1,3 +1,4 @@
+mod ended;
 mod loss;
 mod overload;
 mod patient;
