@@ -1,12 +1,14 @@
 mod closing;
 mod in_doubt;
 mod inherited_vote;
+mod multi_key;
 mod outage;
 mod quorum_loss;
 mod quorum_outage;
 mod quorum_queue;
 mod simultaneous_tries;
 mod slow_grants;
+mod stale_grants;
 mod undecided;
 
 use std::future::poll_fn;
@@ -91,6 +93,21 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
+        Self::with(process)
+    }
+
+    /// Returns a fixture that gets pushes, and whose watchdog runs on the test's runtime.
+    fn on_this_runtime() -> Self {
+        Self::with(|store, clock| {
+            let table = Arc::new(LockTable::new(clock.clone()));
+            store.memory.add_locker(Arc::downgrade(&table) as _);
+            let runtime = Handle::current();
+            let core = LockerCore::start_on(&runtime, store.clone(), table, clock, settings());
+            CoreHandle(core)
+        })
+    }
+
+    fn with(process: impl FnOnce(&Arc<Faulty>, Clock) -> CoreHandle) -> Self {
         let clock = Clock::paused_or_system();
         let store = Faulty::new(clock.clone());
         let options = Options {
