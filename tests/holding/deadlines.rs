@@ -97,7 +97,7 @@ impl Case<'_> {
             }
             Way::Downgrade | Way::Adopt => return,
             Way::Handover(window) => self.handed_over(&lock.handover_for(window)).await,
-            Way::Queue { auto_renew } => self.granted(&lock.auto_renew(auto_renew)).await,
+            Way::Queue { auto_renew } => self.granted(&lock.auto_renew(auto_renew), || ()).await,
         };
         self.check(&guard);
     }
@@ -140,7 +140,7 @@ impl Case<'_> {
         tokio::join!(second, third).1.unwrap()
     }
 
-    async fn granted(&self, lock: &Lock) -> LockGuard {
+    async fn granted(&self, lock: &Lock, before_release: impl FnOnce()) -> LockGuard {
         let rival = match self.kind {
             Kind::Mutex | Kind::All => self.theirs.mutex(&self.key),
             Kind::Reader | Kind::Writer => self.theirs.writer(&self.key),
@@ -152,6 +152,7 @@ impl Case<'_> {
             let is_queued = || self.servers.iter().any(|server| server.exists(&queue));
             eventually("the waiter is in the queue", is_queued).await;
             sleep(AGE).await;
+            before_release();
             drop(holder);
         };
         tokio::join!(lock.lock(), release).0.unwrap()
@@ -235,6 +236,35 @@ async fn p3_the_keys_outlast_every_guard_if_replies_are_slow() {
     proxy.set(Mode::Pass, Mode::Delay(AGE));
     check_each_way(slice::from_ref(&server), &ours, &theirs).await;
     proxy.pass();
+}
+
+/// On a link that was slow from the start, a waiter ignores the grant and sends another heartbeat.
+#[tokio::test]
+async fn p3_the_keys_outlast_a_granted_guard_if_replies_slow_down_during_the_wait() {
+    use Kind::*;
+
+    let server = Server::start();
+    let theirs = builder().connect(server.url()).await.unwrap();
+    let check = async |kind, auto_renew| {
+        let proxy = Proxy::in_front_of(server.port);
+        let ours = builder().connect(proxy.url()).await.unwrap();
+        let case = Case {
+            servers: slice::from_ref(&server),
+            ours: &ours,
+            theirs: &theirs,
+            kind,
+            way: Way::Queue { auto_renew },
+            key: unique_key(),
+        };
+        let lock = case.lock().auto_renew(auto_renew);
+        let slow_down = || proxy.set(Mode::Pass, Mode::Delay(AGE));
+        let guard = case.granted(&lock, slow_down).await;
+        case.check(&guard);
+        proxy.pass();
+    };
+    let kinds = [Mutex, All, Reader, Writer, Permits];
+    let cases = kinds.map(|kind| [check(kind, true), check(kind, false)]);
+    join_all(cases.into_iter().flatten()).await;
 }
 
 #[tokio::test]
