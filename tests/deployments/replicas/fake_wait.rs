@@ -9,7 +9,7 @@ use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
-use super::{Pair, builder};
+use super::{Pair, assert_unconfirmed, builder};
 use crate::common::rules::refusal_cause;
 
 fn fake_wait(proxy: &Proxy) {
@@ -81,6 +81,24 @@ async fn p14_a_fake_wait_is_refused_on_a_master_behind_sentinels() {
     let port = proxy.port();
     let builder = builder().address_map(move |host, _| (host.to_owned(), port));
     assert_refused(builder.sentinel(set.urls(), MASTER).await);
+}
+
+#[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn p14_a_connection_is_not_used_if_the_check_for_a_fake_wait_times_out() {
+    let server = Server::start();
+    // The check gets its reply after the timeout for connecting. Any other `WAIT` is faked.
+    let stalling = Proxy::in_front_of(server.port);
+    stalling.replace("WAIT", &["BLPOP", "empty", "8"]);
+    let proxy = Proxy::in_front_of(stalling.port());
+    fake_wait(&proxy);
+    proxy.set_filter(|words| {
+        (words[0] == "WAIT" && words[1].len() == 1).then(|| format!("0000{}", words[1]))
+    });
+    let builder = builder().command_timeout(Duration::from_secs(5));
+    let locker = builder.connect_lazily(proxy.url()).unwrap();
+    let lock = locker.mutex("k").outage_limit(Duration::from_secs(10));
+    assert_unconfirmed(lock.lock().await);
 }
 
 /// Starts a server that, while idle, only notices once per second that a `WAIT` has timed out.

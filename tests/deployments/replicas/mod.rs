@@ -4,6 +4,7 @@ mod failover;
 mod fake_wait;
 mod leases;
 mod shortfall;
+mod unconfirmed_grants;
 
 use std::error::Error as _;
 use std::fmt::Debug;
