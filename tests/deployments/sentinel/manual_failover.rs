@@ -1,6 +1,8 @@
 //! Manual failovers with `SENTINEL FAILOVER`. The old master stays up and accepts writes for a
 //! second after its replica has been promoted.
 
+use std::collections::BTreeSet;
+use std::error::Error as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -232,6 +234,86 @@ async fn p13_delayed_requests_cause_no_errors_and_no_conflicts_with_own_locks() 
     let failures = join_all(lockers.iter().zip(held).map(work)).await.concat();
     assert!(failures.is_empty(), "{failures:#?}");
     assert_eq!(set.servers[0].get("commits").as_deref(), Some("4"));
+}
+
+/// Like [`until_held_back`], but does not mistake a timeout on a busy machine for the failover.
+/// Gives up at `end`.
+async fn until_failover_is_reported(locker: &Locker, end: Instant) {
+    let lock = locker.mutex("free");
+    while Instant::now() < end {
+        if let Err(error) = lock.try_lock_for(Duration::from_millis(50)).await
+            && let Some(cause) = error.source()
+            && cause.to_string().contains("a failover is under way")
+        {
+            return;
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn p1_no_acquire_release_or_commit_reaches_the_old_master_during_a_failover() {
+    let set = sentinels_without_timeouts();
+    let builder = builder().command_timeout(DEADLINE);
+    let locker = builder.sentinel(set.urls(), MASTER).await.unwrap();
+    // Enough locks that some are sent in batches.
+    let locks = |group: &str| {
+        let key = |name: &str| format!("{group}:{name}");
+        let mutexes = (0..20).map(|number| locker.mutex(key(&number.to_string())));
+        Vec::from_iter(mutexes.chain([
+            locker.reader(key("reader")),
+            locker.writer(key("writer")),
+            locker.permits(key("permits"), 2, 3),
+            locker.all([key("first"), key("second")]),
+        ]))
+    };
+    let (fresh, tried) = (locks("fresh"), locks("tried"));
+    // Load the scripts first, because the server cannot run a batch without them.
+    for _ in 0..2 {
+        let released = join_all(hold(&fresh).await.into_iter().map(LockGuard::unlock)).await;
+        released.into_iter().for_each(Result::unwrap);
+    }
+    let (unlocked, dropped) = (
+        hold(&locks("unlocked")).await,
+        hold(&locks("dropped")).await,
+    );
+    let committer = locker.mutex("committer").lock().await.unwrap();
+    let keys = || {
+        let mut keys: BTreeSet<String> = set.servers[0].command(&["KEYS", "*"]);
+        keys.retain(|key| !key.contains("free"));
+        keys
+    };
+    let before = keys();
+    until_listening(&set.sentinels[0], 1).await;
+    set.servers[1..].iter().for_each(Server::freeze);
+
+    // The failover begins after this line, so requests are held back at least until `end`.
+    let end = Instant::now() + MAX_FAILOVER;
+    begin_failover(&set).await;
+    until_failover_is_reported(&locker, end).await;
+    drop(dropped);
+    let mut write = redis::pipe();
+    let watch = eventually("requests are no longer held back", || {
+        let changed = &keys() ^ &before;
+        let has_ended = Instant::now() >= end;
+        assert!(
+            has_ended || changed.is_empty(),
+            "the old master must not be written to, but these keys changed: {changed:?}"
+        );
+        has_ended
+    });
+    let (_fresh, tried, released, committed, ()) = tokio::join!(
+        hold(&fresh),
+        join_all(tried.iter().map(Lock::try_lock)),
+        join_all(unlocked.into_iter().map(LockGuard::unlock)),
+        committer.commit::<()>(write.set("data", "new").ignore()),
+        watch,
+    );
+    for outcome in tried {
+        assert!(outcome.unwrap().is_some(), "P13: the lock was free");
+    }
+    released.into_iter().for_each(Result::unwrap);
+    committed.unwrap();
 }
 
 /// Runs the guide's command for a manual failover, and returns whether it has succeeded.
