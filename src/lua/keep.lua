@@ -23,7 +23,11 @@ if lacks_weight(KEYS[5], value, ARGV[8]) then
 end
 local first = first_waiter(now)
 if first and first ~= '' then
-  take_out(value)
+  is_ours, failure = take_out(value)
+  if not is_ours then
+    ensure_authoritative(failure, value)
+    return {NOT_OURS, 0}
+  end
   give_back(ARGV[3], ARGV[4])
   let_in(micros, nil, ARGV[2])
   return {PASSED_ON, 0}

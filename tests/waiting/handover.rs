@@ -10,6 +10,7 @@ use testkit::*;
 use tokio::time::timeout;
 
 use crate::common::waiters::*;
+use crate::common::watching::DAY;
 
 const TASKS: usize = 64;
 
@@ -406,4 +407,33 @@ async fn p1_a_cancelled_release_is_not_followed_by_a_handover() {
     let guard = timeout(DEADLINE, next).await.unwrap().unwrap();
     guard.renew().await.unwrap();
     assert!(!guard.is_lost());
+}
+
+#[tokio::test]
+async fn p9_a_release_after_the_handover_window_is_retried_if_the_server_refuses_writes() {
+    let Some(server) = Server::with_min_replicas_check() else {
+        return;
+    };
+    let require_replicas =
+        |count| server.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", count]);
+    let builder = || Locker::builder().ttl(DAY).outage_limit(DEADLINE);
+    let ours = builder().connect(server.url()).await.unwrap();
+    let theirs = builder().connect(server.url()).await.unwrap();
+    for kind in [Locker::mutex, Locker::writer] {
+        let key = unique_key();
+        let lock = kind(&ours, key.clone()).handover_for(Duration::from_nanos(1));
+        let guard = lock.lock().await.unwrap();
+        let mut local_waiter = Box::pin(lock.lock());
+        poll_pending(&mut local_waiter);
+        let rival = queue(&server, &kind(&theirs, key.clone()), 1).await;
+
+        require_replicas("1");
+        let mut unlock = Box::pin(guard.unlock());
+        let outcome = timeout(Duration::from_millis(300), &mut unlock).await;
+        assert!(outcome.is_err(), "the lock is still taken: {outcome:?}");
+        require_replicas("0");
+        unlock.await.unwrap();
+        drop(local_waiter);
+        done(rival).await.unlock().await.unwrap();
+    }
 }
