@@ -59,6 +59,21 @@ end
 local redis = {call = numeric(redis.call), pcall = numeric(redis.pcall)}
 ";
 
+/// Shadows `redis` with a wrapper in which `SET NX` overwrites a key of another type, as on Kvrocks.
+/// It also hides what Redis 7.0 added to that table.
+const OVERWRITING_SET: &str = "
+local function overwriting(call)
+  return function(command, ...)
+    local key, _, option = ...
+    if command == 'SET' and option == 'NX' and type(redis.pcall('GET', key)) == 'table' then
+      redis.call('DEL', key)
+    end
+    return call(command, ...)
+  end
+end
+local redis = {call = overwriting(redis.call), pcall = overwriting(redis.pcall)}
+";
+
 /// Runs `script`, and raises an error if it leaves a key without a TTL that was not like that before.
 const REQUIRE_TTLS: &str = "
 local function is_permanent(key)
@@ -94,4 +109,9 @@ pub fn strict(code: &str) -> String {
 /// Makes a script receive scores and the time as numbers instead of strings.
 pub fn with_numeric_replies(code: &str) -> String {
     format!("{NUMERIC_REPLIES}{code}")
+}
+
+/// Makes a script take its paths for older servers, and lets `SET NX` overwrite other types.
+pub fn with_overwriting_set(code: &str) -> String {
+    format!("{OVERWRITING_SET}{code}")
 }

@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use redis::{Connection, Value, cmd};
+use redis::{Connection, Script, Value, cmd};
 use testkit::Server;
 
-use crate::script_replies::call;
+use crate::common::lua::{text, with_overwriting_set};
 
 const FLOOR: &str = "1790000000000000";
 
@@ -113,6 +113,15 @@ fn expand(arguments: &'static str, value: &'static str) -> Vec<&'static str> {
 
 #[test]
 fn no_script_changes_a_key_of_another_type() {
+    assert_other_types_are_unchanged(text);
+}
+
+#[test]
+fn no_script_changes_a_key_of_another_type_if_set_nx_would_overwrite_it() {
+    assert_other_types_are_unchanged(|script| with_overwriting_set(&text(script)));
+}
+
+fn assert_other_types_are_unchanged(code_of: fn(&str) -> String) {
     let server = Server::start();
     let connection = &mut server.client();
     let mut changed = Vec::new();
@@ -122,7 +131,9 @@ fn no_script_changes_a_key_of_another_type() {
             LOCK => (VALUE, vec!["SET", VALUE, "PX", "60000"]),
             _ => (PERMIT, vec!["ZADD", "9999999999999", PERMIT]),
         };
-        let arguments = expand(arguments, value);
+        let code = Script::new(&code_of(script));
+        let mut call = code.key(&names);
+        call.arg(expand(arguments, value));
         for &(key, own_type) in keys {
             // `force_release` is documented to remove a lock key of any type.
             if key == "k" && script.ends_with("force_release") {
@@ -139,7 +150,7 @@ fn no_script_changes_a_key_of_another_type() {
                         [read, &["PTTL"]].map(|words| run(connection, key, words))
                     };
                     let before = state(connection);
-                    if let Err(error) = call(connection, script, &names, &arguments) {
+                    if let Err(error) = call.invoke::<Value>(connection) {
                         let is_about_the_type = error.to_string().contains("WRONGTYPE");
                         assert!(is_about_the_type, "{script}, {key}: {error}");
                     }

@@ -28,6 +28,16 @@ pub(super) enum Effect {
     Inspects,
 }
 
+impl Effect {
+    /// Returns whether only a holder may succeed.
+    pub(super) fn needs_lease(self) -> bool {
+        !matches!(
+            self,
+            Self::Grants | Self::Restores | Self::Clears | Self::Inspects
+        )
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Reply {
     Token(i64),
@@ -35,6 +45,8 @@ pub(super) enum Reply {
     /// The caller has a place in the queue.
     Waiting,
     Failure,
+    /// An error, or a reply that makes the caller ask again.
+    Unknown,
 }
 
 impl Reply {
@@ -55,35 +67,45 @@ pub(super) struct Call {
 impl Call {
     /// Returns the calls that the claim named "ours" can make.
     #[rustfmt::skip]
-    pub(super) fn all(kind: Kind) -> Vec<Self> {
+    pub(super) fn all(&State { kind, counter, .. }: &State) -> Vec<Self> {
         use Effect::*;
 
         let is_mutex = kind == Kind::Mutex;
         let [ours, next, former] = ["ours", "next", "former"].map(|name| kind.value(name));
         let (weight, limit, record) = (kind.weight(), kind.limit(), kind.record());
         let keys = &[LOCK, COUNTER, QUEUE, WAITERS, WEIGHTS][..if is_mutex { 4 } else { 5 }];
+        // Only these kinds reserve tokens for local handovers.
+        let unused = match kind {
+            Kind::Mutex | Kind::Writer => format!("{},{counter}", counter - UNUSED),
+            _ => ",".to_owned(),
+        };
+        // Only readers say when they connected. Each script takes that in a different position.
+        let [to_acquire, to_enqueue, to_heartbeats] = match kind {
+            Kind::Reader => [",", ",,,,", ""].map(|gap| format!("{gap}{CONNECTED},0")),
+            _ => ["", "", ","].map(str::to_owned),
+        };
         let mut calls = vec![
-            ("adopt", Transfers, keys, format!("{next},{TTL},{FLOOR},{ours},,,{weight}")),
+            ("adopt", Transfers, keys, format!("{next},{TTL},{FLOOR},{ours},{unused},{weight}")),
             // A retry, after the first request has replaced the former holder.
             ("adopt", Keeps, keys, format!("{ours},{TTL},{FLOOR},{former},,,{weight}")),
             ("check", Confirms, keys, format!("{ours},{weight}")),
             ("commit", Confirms, &[LOCK, WEIGHTS], format!("1,0,{weight},1,{ours},0,1,PING")),
-            ("enqueue", Grants, keys, format!("{ours},{FLOOR},{}", record.replace(' ', ","))),
+            ("enqueue", Grants, keys, format!("{ours},{FLOOR},{}{to_enqueue}", record.replace(' ', ","))),
             ("force_release", Clears, keys, String::new()),
             ("force_release_owner", Releases, keys, ",ours".to_owned()),
             ("holder", Inspects, keys, ours.clone()),
             ("leave", Releases, keys, format!("{ours},{weight}")),
             ("release", Releases, keys, format!("{ours},{CHANNEL}")),
-            ("release", Releases, keys, format!("{ours},{CHANNEL},,,{weight}")),
+            ("release", Releases, keys, format!("{ours},{CHANNEL},{unused},{weight}")),
             ("renew", Renews, keys, format!("{ours},{TTL},{weight}")),
-            ("retire", Retires, keys, format!("{ours},{TTL},,,{weight}")),
+            ("retire", Retires, keys, format!("{ours},{TTL},{unused},{weight}")),
         ];
         calls.push(match kind {
-            Kind::Mutex | Kind::Writer => ("keep", Keeps, keys, format!("{ours},,,,{FLOOR},{TTL},1,{weight}")),
-            _ => ("heartbeats", Grants, keys, format!("{FLOOR},,,{ours},{record}")),
+            Kind::Mutex | Kind::Writer => ("keep", Keeps, keys, format!("{ours},,{unused},{FLOOR},{TTL},1,{weight}")),
+            _ => ("heartbeats", Grants, keys, format!("{FLOOR},{to_heartbeats},{ours},{record}")),
         });
         if kind == Kind::Writer {
-            calls.push(("downgrade", Renews, keys, format!("{ours},,,,{TTL}")));
+            calls.push(("downgrade", Renews, keys, format!("{ours},,{unused},{TTL}")));
         }
         if is_mutex {
             let member: &[&str] = &[LOCK, COUNTER, FENCE_OWNER, QUEUE, WAITERS];
@@ -110,7 +132,7 @@ impl Call {
                 ("watch", Inspects, &[LOCK], String::new()),
             ]);
         } else {
-            calls.push(("acquire", Grants, keys, format!("{ours},{TTL},{FLOOR},1,{weight},{limit}")));
+            calls.push(("acquire", Grants, keys, format!("{ours},{TTL},{FLOOR},1,{weight},{limit}{to_acquire}")));
             calls.push(("watch", Inspects, keys, String::new()));
         }
         let family = if is_mutex { "" } else { "shared_" };
@@ -121,6 +143,12 @@ impl Call {
     /// Returns the name of the script, which is the same for mutexes and shared locks.
     pub(super) fn name(&self) -> &str {
         self.script.trim_start_matches("shared_")
+    }
+
+    /// Returns whether the call gives back tokens that the holder has reserved but not used.
+    pub(super) fn gives_back(&self, state: &State) -> bool {
+        let last_used = state.counter - UNUSED;
+        self.arguments.contains(&last_used.to_string())
     }
 
     pub(super) fn parse(&self, reply: &Value) -> Reply {
@@ -142,9 +170,11 @@ impl Call {
             | ("enqueue" | "heartbeats", &[1 | 2, token]) => Reply::Token(token),
             ("raise" | "raise_all" | "restore", [1]) => Reply::Token(AHEAD_OF_CLOCK + 1),
             // This asks for another heartbeat immediately.
-            ("enqueue" | "heartbeats", [0, 1, 0, 0]) => Reply::Failure,
+            ("enqueue" | "heartbeats", [0, 1, 0, 0]) => Reply::Unknown,
             ("enqueue" | "heartbeats", [0, ..]) => Reply::Waiting,
-            ("check" | "check_many", [-1..=i64::MAX])
+            (_, []) | ("check_many", [-4]) | ("renew_many", [0]) => Reply::Unknown,
+            ("check" | "check_many", [-3 | -2]) => Reply::Failure,
+            ("check" | "check_many", [_])
             | ("release" | "leave" | "force_release_owner", [1 | 2])
             | ("commit" | "downgrade" | "renew" | "renew_many" | "retire", [1]) => Reply::Success,
             _ => Reply::Failure,

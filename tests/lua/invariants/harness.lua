@@ -4,7 +4,8 @@
 -- ARGV[1] the commands that store the state, one per line, with tabs between words. `@N` is a time.
 -- ARGV[2] the keys to delete before the script's command number ARGV[3], unless it has set their TTL
 -- ARGV[4] the number of a command before which the lock key expires, even if the script has set its TTL
--- ARGV[5] 1 to hide the server's version   ARGV[6], ARGV[7] the script's KEYS and ARGV
+-- ARGV[5] 1 to hide the server's version   ARGV[6] the commands that fail, separated by spaces
+-- ARGV[7], ARGV[8] the script's KEYS and ARGV
 
 local function split(text, separator)
   local parts = {}
@@ -35,7 +36,7 @@ end
 local at_risk, expired, messages = {}, {}, {}
 -- The numbers of the commands that use the lock key after the script has set its TTL.
 local after_extension = {}
-local function wrap(call)
+local function wrap(call, fail)
   return function(command, key, ...)
     at_risk[#at_risk + 1] = can_expire[key or ''] and key or ''
     for _, expiring in ipairs(#at_risk == tonumber(ARGV[3]) and split(ARGV[2], '\t') or {}) do
@@ -50,7 +51,9 @@ local function wrap(call)
         redis.call('DEL', key)
       end
     end
-    if not key then
+    if string.find(' ' .. ARGV[6] .. ' ', ' ' .. command .. ' ', 1, true) then
+      return fail('ERR refused')
+    elseif not key then
       return call(command)
     elseif command == 'PUBLISH' then
       messages[#messages + 1] = ...
@@ -66,11 +69,16 @@ local function wrap(call)
 end
 
 local wrapped = {
-  call = wrap(redis.call),
-  pcall = wrap(redis.pcall),
+  call = wrap(redis.call, error),
+  pcall = wrap(redis.pcall, function(text) return {err = text} end),
   REDIS_VERSION_NUM = ARGV[5] ~= '1' and redis.REDIS_VERSION_NUM or nil,
 }
-local reply = script(wrapped, split(ARGV[6], '\t'), split(ARGV[7], '\t'))
+local has_run, reply = pcall(script, wrapped, split(ARGV[7], '\t'), split(ARGV[8], '\t'))
+local failure = not has_run and reply or type(reply) == 'table' and reply.err
+if failure then
+  assert(string.find(tostring(failure), 'ERR refused', 1, true), failure)
+  reply = false
+end
 
 -- When each key expires. Reading the clock last means that this is never too early.
 local expiries, expiry_of = {}, {}

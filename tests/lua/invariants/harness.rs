@@ -29,6 +29,8 @@ pub(super) struct Conditions {
     pub(super) expiry: Option<(&'static [&'static str], usize)>,
     /// The number of the command before which the lock key's new TTL runs out, or 0.
     pub(super) stall: usize,
+    /// The commands that fail, separated by spaces.
+    pub(super) refused: &'static str,
 }
 
 /// A call and its results. Times are in milliseconds since the call started.
@@ -38,6 +40,8 @@ pub(super) struct Run<'a> {
     pub(super) before: &'a State,
     pub(super) conditions: Conditions,
     pub(super) reply: Reply,
+    /// The strings in the reply.
+    pub(super) named: Vec<String>,
     /// For each command, its key if that could still have expired.
     pub(super) at_risk: Vec<String>,
     /// The numbers of the commands that use the lock key after the script has set its TTL.
@@ -73,7 +77,7 @@ impl Harness {
         }
     }
 
-    /// Panics if the script raises an error or leaves a key without a TTL.
+    /// Panics if the script raises an error of its own, or leaves a key without a TTL.
     pub(super) fn run<'a>(
         &mut self,
         call: &'a Call,
@@ -91,7 +95,7 @@ impl Harness {
             .key(&KEYS)
             .arg(before.commands())
             .arg((expiring.join("\t"), command, conditions.stall))
-            .arg(conditions.hides_version)
+            .arg((conditions.hides_version, conditions.refused))
             .arg((call.keys.join("\t"), call.arguments.replace(',', "\t")))
             .invoke::<(Value, _, _, _, _, _, _, _, _, _, _, _)>(&mut self.connection);
         let (
@@ -113,6 +117,7 @@ impl Harness {
             before,
             conditions,
             reply: call.parse(&reply),
+            named: strings(&reply),
             at_risk,
             after_extension,
             expired,
@@ -125,5 +130,13 @@ impl Harness {
             records,
             elapsed,
         }
+    }
+}
+
+fn strings(reply: &Value) -> Vec<String> {
+    match reply {
+        Value::BulkString(bytes) => vec![String::from_utf8_lossy(bytes).into_owned()],
+        Value::Array(items) => items.iter().flat_map(strings).collect(),
+        _ => Vec::new(),
     }
 }

@@ -28,6 +28,12 @@ pub(super) const CHANNEL: &str = "redlease:c";
 pub(super) const FLOOR: i64 = 1_790_000_000_000_000;
 pub(super) const BEHIND_CLOCK: i64 = FLOOR - 1_000;
 pub(super) const AHEAD_OF_CLOCK: i64 = 8_000_000_000_000_000;
+/// A counter that leaves no room for further tokens.
+pub(super) const EXHAUSTED: i64 = 1 << 53;
+/// When the callers connected. A counter from before then may have been rolled back.
+pub(super) const CONNECTED: i64 = FLOOR - 500;
+/// How many of its reserved tokens a holder gives back.
+pub(super) const UNUSED: i64 = 100;
 
 /// What a caller asks for.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -87,6 +93,8 @@ pub(super) struct State {
     /// The names of the waiters, which are of our kind.
     pub(super) waiters: &'static [&'static str],
     pub(super) counter: i64,
+    /// Whether a quorum server has recorded that our lease was released by force.
+    pub(super) is_revoked: bool,
 }
 
 impl State {
@@ -97,6 +105,7 @@ impl State {
         for (kind, rival) in [
             (Kind::Mutex, Kind::Mutex),
             (Kind::Reader, Kind::Reader),
+            (Kind::Reader, Kind::Writer),
             (Kind::Writer, Kind::Writer),
             (Kind::Permits(1), Kind::Permits(3)),
             (Kind::Permits(2), Kind::Permits(3)),
@@ -109,6 +118,7 @@ impl State {
                         theirs: theirs.map(|end| (rival, end)),
                         waiters,
                         counter,
+                        is_revoked: false,
                     }));
                 }
             }
@@ -127,6 +137,10 @@ impl State {
 
     pub(super) fn is_ours(&self) -> bool {
         self.ours.is_some_and(|end| end > 0)
+    }
+
+    pub(super) fn is_free(&self) -> bool {
+        self.leases().all(|(_, _, end)| end <= 0)
     }
 
     /// Returns the value, kind and end of each lease, including expired ones.
@@ -158,6 +172,11 @@ impl State {
             commands.push(format!("HSET\t{WAITERS}\t{value}\t@{LAST_BEAT} {record}"));
         }
         commands.push(format!("SET\t{COUNTER}\t{}", self.counter));
+        let owner = match self.is_revoked {
+            true => format!("revoked:{}", self.kind.value("ours")),
+            false => self.kind.value("former"),
+        };
+        commands.push(format!("SET\t{FENCE_OWNER}\t{owner}\tPX\t{AGED}"));
         commands.push(format!("SET\t{SECOND_LOCK}\t{SECOND_LOCK}\tPX\t{AGED}"));
         commands.extend([LOCK, WEIGHTS, COUNTER].map(|key| format!("PEXPIRE\t{key}\t{last}")));
         let life = LAST_BEAT + LIFE;
