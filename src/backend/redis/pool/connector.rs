@@ -104,8 +104,8 @@ pub(crate) struct Connector {
     resp2_until: Mutex<Option<Instant>>,
     /// Whether pub/sub pushes were dropped in transit, or arrived as ordinary replies.
     pub(super) drops_pushes: AtomicBool,
-    /// Whether the last answer was not in the Redis protocol. A call often runs out of time during
-    /// the next attempt, and its error should still name that cause.
+    /// Whether an answer in the current outage was not in the Redis protocol. A call often runs out of
+    /// time during the next attempt, and its error should still name that cause.
     had_foreign_answer: AtomicBool,
     pub(super) push_warnings: PushWarnings,
     /// Throttles the warning that the server does not support user names.
@@ -527,7 +527,7 @@ impl Connector {
     /// Returns the fault for a connection that did not open in time.
     pub(super) fn timeout_fault(&self, server: &Arc<str>) -> Fault {
         let text = if self.had_foreign_answer.load(Ordering::Relaxed) {
-            "no connection in time, and the last answer was not in the Redis protocol"
+            "no connection in time, and an earlier answer was not in the Redis protocol"
         } else {
             "no connection in time"
         };
