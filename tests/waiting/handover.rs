@@ -416,7 +416,10 @@ async fn p9_a_release_after_the_handover_window_is_retried_if_the_server_refuses
     };
     let require_replicas =
         |count| server.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", count]);
-    let builder = || Locker::builder().ttl(DAY).outage_limit(DEADLINE);
+    let builder = || {
+        let builder = Locker::builder().ttl(DAY).outage_limit(DEADLINE);
+        builder.command_timeout(DEADLINE)
+    };
     let ours = builder().connect(server.url()).await.unwrap();
     let theirs = builder().connect(server.url()).await.unwrap();
     for kind in [Locker::mutex, Locker::writer] {
