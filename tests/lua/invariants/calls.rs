@@ -74,10 +74,10 @@ impl Call {
         let [ours, next, former] = ["ours", "next", "former"].map(|name| kind.value(name));
         let (weight, limit, record) = (kind.weight(), kind.limit(), kind.record());
         let keys = &[LOCK, COUNTER, QUEUE, WAITERS, WEIGHTS][..if is_mutex { 4 } else { 5 }];
-        // Only these kinds reserve tokens for local handovers.
-        let unused = match kind {
-            Kind::Mutex | Kind::Writer => format!("{},{counter}", counter - UNUSED),
-            _ => ",".to_owned(),
+        let (block, last_token) = (kind.block(), FLOOR + kind.block() - 1);
+        let unused = match block {
+            1 => ",".to_owned(),
+            _ => format!("{},{counter}", counter - UNUSED),
         };
         // Only readers say when they connected. Each script takes that in a different position.
         let [to_acquire, to_enqueue, to_heartbeats] = match kind {
@@ -89,6 +89,7 @@ impl Call {
             // A retry, after the first request has replaced the former holder.
             ("adopt", Keeps, keys, format!("{ours},{TTL},{FLOOR},{former},,,{weight}")),
             ("check", Confirms, keys, format!("{ours},{weight}")),
+            ("commit", Confirms, &[LOCK, WEIGHTS], format!("1,0,{weight},0,{ours},0,1,PING")),
             ("commit", Confirms, &[LOCK, WEIGHTS], format!("1,0,{weight},1,{ours},0,1,PING")),
             ("enqueue", Grants, keys, format!("{ours},{FLOOR},{}{to_enqueue}", record.replace(' ', ","))),
             ("force_release", Clears, keys, String::new()),
@@ -101,7 +102,7 @@ impl Call {
             ("retire", Retires, keys, format!("{ours},{TTL},{unused},{weight}")),
         ];
         calls.push(match kind {
-            Kind::Mutex | Kind::Writer => ("keep", Keeps, keys, format!("{ours},,{unused},{FLOOR},{TTL},1,{weight}")),
+            Kind::Mutex | Kind::Writer => ("keep", Keeps, keys, format!("{ours},,{unused},{FLOOR},{TTL},{block},{weight}")),
             _ => ("heartbeats", Grants, keys, format!("{FLOOR},{to_heartbeats},{ours},{record}")),
         });
         if kind == Kind::Writer {
@@ -113,9 +114,9 @@ impl Call {
             let both = &[SECOND_LOCK, LOCK, SPARE, COUNTER, QUEUE, QUEUE, WAITERS, WAITERS];
             let (second, token) = (SECOND_LOCK, AHEAD_OF_CLOCK + 1);
             calls.extend([
-                ("acquire", Grants, keys, format!("{ours},{TTL},{FLOOR}")),
+                ("acquire", Grants, keys, format!("{ours},{TTL},{FLOOR},{last_token}")),
                 ("acquire_all", Grants, both, format!("{TTL},{FLOOR},1,{second},{ours}")),
-                ("acquire_member", Grants, member, format!("{ours},{TTL},{FLOOR}")),
+                ("acquire_member", Grants, member, format!("{ours},{TTL},{FLOOR},{last_token}")),
                 ("batch", Grants, keys, format!("1,{TTL},,{ours},{FLOOR}")),
                 ("batch", Grants, member, format!("1,{TTL},,{ours},{FLOOR}")),
                 ("batch", Releases, keys, format!("0,0,,{ours}")),
@@ -125,6 +126,7 @@ impl Call {
                 ("force_release", Clears, forced, "quorum".to_owned()),
                 ("force_release_owner", Releases, forced, "quorum,ours".to_owned()),
                 ("raise", Confirms, member, format!("{ours},{token},{token}")),
+                ("raise_all", Confirms, &[LOCK, COUNTER], format!("{token},{ours}")),
                 ("raise_all", Confirms, &[SECOND_LOCK, SPARE, LOCK, COUNTER], format!("{token},{second},{ours}")),
                 ("renew_many", Renews, &both[..2], format!("{second},{AGED},{ours},{TTL}")),
                 ("restore", Restores, member, format!("{ours},{TTL},{token},{token}")),
@@ -132,7 +134,7 @@ impl Call {
                 ("watch", Inspects, &[LOCK], String::new()),
             ]);
         } else {
-            calls.push(("acquire", Grants, keys, format!("{ours},{TTL},{FLOOR},1,{weight},{limit}{to_acquire}")));
+            calls.push(("acquire", Grants, keys, format!("{ours},{TTL},{FLOOR},{block},{weight},{limit}{to_acquire}")));
             calls.push(("watch", Inspects, keys, String::new()));
         }
         let family = if is_mutex { "" } else { "shared_" };
@@ -143,6 +145,14 @@ impl Call {
     /// Returns the name of the script, which is the same for mutexes and shared locks.
     pub(super) fn name(&self) -> &str {
         self.script.trim_start_matches("shared_")
+    }
+
+    /// Returns how many tokens the caller reserves.
+    pub(super) fn block(&self, kind: Kind) -> i64 {
+        match self.name() {
+            "acquire" | "acquire_member" | "enqueue" | "keep" => kind.block(),
+            _ => 1,
+        }
     }
 
     /// Returns whether the call gives back tokens that the holder has reserved but not used.

@@ -16,8 +16,8 @@ fn p1_a_key_that_expires_during_a_script_is_never_granted_or_renewed() {
     let alone = [LOCK, WEIGHTS, COUNTER, QUEUE, WAITERS].chunks(1);
     let expiring: Vec<_> = alone.chain(together).collect();
     let mut states = State::all(&[AGED], &[BEHIND_CLOCK]);
-    // These take the slow paths, and remove the weights of expired holders.
-    let more = State::all(&[AGED, EXPIRED], &[AHEAD_OF_CLOCK]).into_iter();
+    // These take the slow paths, remove the weights of expired holders, and shorten the keys' TTLs.
+    let more = State::all(&[EXTENDED, EXPIRED], &[AHEAD_OF_CLOCK]).into_iter();
     states.extend(more.filter(|it| it.kind == Kind::Permits(2) && it.waiters.is_empty()));
     let mut harness = Harness::start();
     for state in &states {

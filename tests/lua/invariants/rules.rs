@@ -9,7 +9,8 @@ struct Promised {
     value: String,
     weight: i64,
     end: i64,
-    token: Option<i64>,
+    /// The first and the last token.
+    tokens: Option<[i64; 2]>,
 }
 
 impl Run<'_> {
@@ -64,11 +65,16 @@ impl Run<'_> {
 
     fn check_tokens(&self) {
         let promised = self.promised();
-        let mut tokens: Vec<_> = promised.iter().filter_map(|it| it.token).collect();
+        let mut blocks: Vec<_> = promised.iter().filter_map(|it| it.tokens).collect();
         if let (Effect::Confirms, Reply::Token(token)) = (self.call.effect, self.reply) {
-            tokens.push(token);
+            blocks.push([token, token]);
         }
-        tokens.sort_unstable();
+        blocks.sort_unstable();
+        let mut tokens = Vec::new();
+        for [first, last] in blocks {
+            tokens.push(first);
+            tokens.extend((last > first).then_some(last));
+        }
         let is_reader = self.before.kind == Kind::Reader;
         let gives_back = self.call.gives_back(self.before);
         let last_used = self.before.counter - if gives_back { UNUSED } else { 0 };
@@ -84,7 +90,7 @@ impl Run<'_> {
         }
         if gives_back && self.before.is_ours() && self.before.counter == AHEAD_OF_CLOCK {
             self.expect(
-                self.conditions.expiry.is_some() || self.counter < Some(AHEAD_OF_CLOCK),
+                self.conditions.expiry.is_some() || self.counter == tokens.last().copied(),
                 "P8: unused tokens must be given back, or the counter runs ahead of the clock",
             );
         }
@@ -110,6 +116,12 @@ impl Run<'_> {
             self.counter >= tokens.last().copied(),
             "P8: the counter must cover every token",
         );
+        if self.call.keys.get(2) == Some(&FENCE_OWNER) && self.reply.is_success() {
+            self.expect(
+                self.expiry(FENCE_OWNER) > TTL,
+                "P8: a quorum server must record who wrote the counter",
+            );
+        }
     }
 
     fn check_ownership(&self) {
@@ -156,6 +168,12 @@ impl Run<'_> {
             self.expect(
                 self.reply.is_success() || !(before.is_ours() || is_available),
                 "P13: a lock that is free or already ours must be granted",
+            );
+        }
+        if self.call.name() == "acquire_all" && !self.reply.is_success() {
+            self.expect(
+                self.expiry(SECOND_LOCK) < TTL,
+                "P10: a call for all keys or none must not take only some",
             );
         }
         for (value, kind, end) in before.leases() {
@@ -230,14 +248,15 @@ impl Run<'_> {
         let mut promised = Vec::new();
         for message in &self.messages {
             // A grant with a life of 0 only wakes a waiter.
-            if let [token, _, _, life, value, _] = message.lines().collect::<Vec<_>>()[..]
+            if let [token, count, _, life, value, _] = message.lines().collect::<Vec<_>>()[..]
                 && life != "0"
             {
+                let [token, count]: [i64; 2] = [token, count].map(|it| it.parse().unwrap());
                 promised.push(Promised {
                     value: value.to_owned(),
                     weight: self.before.kind.weight(),
                     end: LAST_BEAT + life.parse::<i64>().unwrap(),
-                    token: Some(token.parse().unwrap()),
+                    tokens: Some([token, token + count - 1]),
                 });
             }
         }
@@ -256,8 +275,8 @@ impl Run<'_> {
             value: self.before.kind.value(name),
             weight: self.our_weight(),
             end: TTL,
-            token: match self.reply {
-                Reply::Token(token) => Some(token),
+            tokens: match self.reply {
+                Reply::Token(token) => Some([token, token + self.call.block(self.before.kind) - 1]),
                 _ => None,
             },
         });

@@ -32,6 +32,8 @@ pub(super) const AHEAD_OF_CLOCK: i64 = 8_000_000_000_000_000;
 pub(super) const EXHAUSTED: i64 = 1 << 53;
 /// When the callers connected. A counter from before then may have been rolled back.
 pub(super) const CONNECTED: i64 = FLOOR - 500;
+/// How many tokens a caller reserves for local handovers.
+const BLOCK: i64 = 200;
 /// How many of its reserved tokens a holder gives back.
 pub(super) const UNUSED: i64 = 100;
 
@@ -61,6 +63,14 @@ impl Kind {
         }
     }
 
+    /// Returns how many tokens a caller reserves if the script lets it choose.
+    pub(super) fn block(self) -> i64 {
+        match self {
+            Self::Mutex | Self::Writer => BLOCK,
+            Self::Reader | Self::Permits(_) => 1,
+        }
+    }
+
     /// Returns a value that has `name` as its owner label.
     pub(super) fn value(self, name: &str) -> String {
         let prefix = match self {
@@ -74,10 +84,10 @@ impl Kind {
 
     /// Returns a waiter's record, without the time of its heartbeat.
     pub(super) fn record(self) -> String {
-        let (weight, limit) = (self.weight(), self.limit());
+        let (weight, limit, block) = (self.weight(), self.limit(), self.block());
         match self {
-            Self::Mutex => format!("{LIFE} {TTL} 1 1 {CHANNEL}"),
-            _ => format!("{LIFE} {TTL} 1 1 {weight} {limit} {CHANNEL}"),
+            Self::Mutex => format!("{LIFE} {TTL} {block} 1 {CHANNEL}"),
+            _ => format!("{LIFE} {TTL} {block} 1 {weight} {limit} {CHANNEL}"),
         }
     }
 }

@@ -161,6 +161,7 @@ fn p8_an_invalid_counter_yields_no_token_for_a_shared_lock() {
     for counter in [
         "9007199254740992",
         "9007199254740991",
+        "10000000000000000",
         "99999999999999999999999",
         "inf",
         "nan",
