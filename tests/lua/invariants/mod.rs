@@ -80,6 +80,28 @@ fn p6_only_the_owner_succeeds_and_redis_outlasts_every_lease() {
     }
 }
 
+#[test]
+fn p8_nothing_is_granted_if_the_counter_is_exhausted() {
+    let states = State::all(&[AGED], &[EXHAUSTED]);
+    let mut harness = Harness::start();
+    for state in states.iter().filter(|state| state.theirs.is_none()) {
+        for call in Call::all(state)
+            .iter()
+            .filter(|it| it.effect == Effect::Grants)
+        {
+            let run = harness.run(call, state, Conditions::default());
+            run.expect(
+                matches!(run.reply, Reply::Failure | Reply::Unknown),
+                "P8: the caller must neither get a token nor keep waiting",
+            );
+            run.expect(
+                run.leases.is_empty() || state.is_ours(),
+                "P10: a failed call must not create a lease",
+            );
+        }
+    }
+}
+
 /// The data on a replica may be stale, so no answer from it can be trusted.
 #[test]
 fn p13_a_server_that_refuses_writes_reports_neither_success_nor_failure() {

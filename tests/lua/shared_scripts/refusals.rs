@@ -239,3 +239,14 @@ fn a_holders_scripts_still_work_when_redis_is_out_of_memory() {
         }
     }
 }
+
+#[test]
+fn releasing_a_long_lease_does_not_give_a_ttl_to_other_data_in_the_weights_key() {
+    let server = Server::start();
+    let mut client = Client::new(&server, "k");
+    server.command::<u64>(&["ZADD", "k", "9999999999999", "reader:v", "1", "reader:w"]);
+    server.command::<u64>(&["EXPIRE", "k", "86400"]);
+    server.command::<()>(&["SET", "{k}:lock-weights", "data"]);
+    assert_eq!(client.numbers("leave", &["reader:v"]), [1]);
+    assert_eq!(server.command::<i64>(&["PTTL", "{k}:lock-weights"]), -1);
+}
