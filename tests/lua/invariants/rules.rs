@@ -89,8 +89,9 @@ impl Run<'_> {
             tokens.insert(0, last_used);
         }
         if gives_back && self.before.is_ours() && self.before.counter == AHEAD_OF_CLOCK {
+            let next = tokens.get(1).copied().or(self.counter);
             self.expect(
-                self.conditions.expiry.is_some() || self.counter == tokens.last().copied(),
+                self.conditions.expiry.is_some() || next < Some(AHEAD_OF_CLOCK),
                 "P8: unused tokens must be given back, or the counter runs ahead of the clock",
             );
         }
