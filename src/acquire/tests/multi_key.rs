@@ -14,7 +14,7 @@ async fn fixture() -> (Fixture, [Arc<Key>; 3]) {
 /// Returns the keys that a locker holds in the store. This never yields to the watchdog.
 async fn locked_keys(f: &Fixture) -> Vec<String> {
     let locks = f.store.memory.list("", TIMEOUT).await.unwrap();
-    locks.into_iter().map(|(name, _)| name).collect()
+    locks.into_keys().collect()
 }
 
 #[tokio::test(start_paused = true)]

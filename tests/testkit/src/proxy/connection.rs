@@ -172,7 +172,7 @@ impl Connection {
         mut bytes: &[u8],
         to: &mut OwnedWriteHalf,
         rules: &mut watch::Receiver<Rules>,
-        mode: impl Fn(&Rules) -> Mode,
+        mode: fn(&Rules) -> Mode,
     ) -> io::Result<()> {
         // `serve` may poll this before it notices that the connection was cut.
         let current_mode = |rules: &mut watch::Receiver<Rules>| {
