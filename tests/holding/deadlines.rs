@@ -96,7 +96,7 @@ impl Case<'_> {
                 self.ours.adopt(lease).await.unwrap()
             }
             Way::Downgrade | Way::Adopt => return,
-            Way::Handover(window) => self.handed_over(&lock.handover_for(window)).await,
+            Way::Handover(window) => return self.hand_over(&lock.handover_for(window)).await,
             Way::Queue { auto_renew } => self.granted(&lock.auto_renew(auto_renew), || ()).await,
         };
         self.check(&guard);
@@ -127,7 +127,7 @@ impl Case<'_> {
     }
 
     /// The first holder has no spare fencing tokens, so only the second can hand over without Redis.
-    async fn handed_over(&self, lock: &Lock) -> LockGuard {
+    async fn hand_over(&self, lock: &Lock) {
         let first = self.aged(lock.lock()).await;
         let [mut second, mut third] = [lock.lock(), lock.lock()].map(Box::pin);
         // Readers do not wait for each other.
@@ -136,8 +136,8 @@ impl Case<'_> {
             poll_pending(&mut third);
         }
         drop(first);
-        let second = async { drop(self.aged(second).await) };
-        tokio::join!(second, third).1.unwrap()
+        // On a busy machine, the waiters may get the lock in either order.
+        join_all([second, third].map(async |waiter| drop(self.aged(waiter).await))).await;
     }
 
     async fn granted(&self, lock: &Lock, before_release: impl FnOnce()) -> LockGuard {

@@ -225,6 +225,11 @@ impl Run<'_> {
     }
 
     fn check_weights(&self) {
+        // If only expired leases are left, each key gets a TTL of 1 ms, so one may already be gone.
+        let had_expired_lease = self.before.leases().any(|(_, _, end)| end == EXPIRED);
+        if had_expired_lease && self.leases.values().all(|&end| end < 0) {
+            return;
+        }
         let extra = |value: &str| self.weights.get(value).copied().unwrap_or(0);
         let held: i64 = self.leases.keys().map(|value| extra(value)).sum();
         // `shared_writes.lua` explains why the sum can be too large in this case.
