@@ -288,12 +288,14 @@ async fn p14_a_repeated_commit_that_changes_nothing_is_not_confirmed() {
         proxy.cut();
         let changes = || pair.master.info(&["INFO"], "rdb_changes_since_last_save");
         let before = changes();
-        // The first of these may still use the connection that was cut.
-        for _ in 0..2 {
-            assert_unconfirmed(guard.commit::<()>(&add).await);
-        }
-        // Older servers wait even without a write, so check this too.
-        eventually("the commit has written something", || changes() != before).await;
+        // A call may fail before it reaches the server. Older servers also wait without a write, so
+        // only a change shows that the commit has given `WAIT` one.
+        let repeat = async {
+            while changes() == before {
+                assert_unconfirmed(guard.commit::<()>(&add).await);
+            }
+        };
+        within(DEADLINE, "the commit has written something", repeat).await;
         assert!(pair.master.exists(guard.key()) && !guard.is_lost());
     }
 }
