@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use crate::common::waiters::{poll_pending, until_renewed, within};
 
 const TTL: Duration = Duration::from_secs(30);
+const EXTENSION: Duration = Duration::from_secs(86_400);
 /// Longer than the safety margin, which would otherwise hide a missing extension or a deadline that
 /// is measured from the wrong moment.
 const AGE: Duration = Duration::from_millis(450);
@@ -71,7 +72,7 @@ impl Case<'_> {
             }
             Way::Extend => {
                 let guard = self.aged(lock.lock()).await;
-                guard.extend(3000 * TTL).await.unwrap();
+                guard.extend(EXTENSION).await.unwrap();
                 self.check(&guard);
                 guard.renew().await.unwrap();
                 guard
@@ -159,6 +160,16 @@ impl Case<'_> {
     }
 
     fn check(&self, guard: &LockGuard) {
+        let longest = match self.way {
+            Way::Extend => EXTENSION,
+            _ => TTL,
+        };
+        assert!(
+            guard.remaining() <= longest - longest / 100,
+            "P3: the deadline must leave a safety margin ({:?}, {:?})",
+            self.kind,
+            self.way
+        );
         let deadline = Instant::now() + guard.remaining();
         for key in guard.keys() {
             let ends = self
