@@ -104,8 +104,8 @@ pub(crate) struct Connector {
     resp2_until: Mutex<Option<Instant>>,
     /// Whether pub/sub pushes were dropped in transit, or arrived as ordinary replies.
     pub(super) drops_pushes: AtomicBool,
-    /// Whether an answer in the current outage was not in the Redis protocol. A call often runs out of
-    /// time during the next attempt, and its error should still name that cause.
+    /// Whether the error that `fault` last converted in this outage was an answer in another protocol.
+    /// A call often runs out of time during the next attempt, and its error should still name that cause.
     had_foreign_answer: AtomicBool,
     pub(super) push_warnings: PushWarnings,
     /// Throttles the warning that the server does not support user names.
