@@ -380,7 +380,7 @@ impl PushConnections {
 }
 
 /// The fencing tokens that a claim has reserved for handovers. Unused tokens are given back on
-/// release, so that the counter does not run ahead of the clock (P8).
+/// release, so that the counter does not stay ahead of the clock (P8).
 #[derive(Debug, Default)]
 pub(crate) struct ReservedFences {
     /// The last token used, or 0 if no extra tokens were reserved.

@@ -128,7 +128,7 @@ pub(crate) enum PushSupport {
     Nothing,
 }
 
-/// The reply to a holder that wants to keep the lock for another handover window.
+/// The reply to a holder that wants to keep the lock for further handovers.
 #[derive(Debug)]
 pub(crate) enum KeepReply {
     NotOurs,

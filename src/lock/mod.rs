@@ -615,8 +615,8 @@ impl Lock {
     ///
     /// At the end of this window, the lock goes to the next waiting locker. If there is none, a new
     /// window starts. The guide explains how to [choose a window for a busy
-    /// lock](crate::guide::primitives#busy-locks). On a quorum, a window also ends after 100
-    /// holders.
+    /// lock](crate::guide::primitives#busy-locks). After 100 holders, the window pauses for one
+    /// round trip to reserve more fencing tokens. On a quorum, it ends there.
     ///
     /// A lease is only handed to a task that uses the same TTL, `renew_every` and
     /// [`owner`](Self::owner). Each holder still gets its own fencing token, `lost` token and

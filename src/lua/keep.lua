@@ -1,10 +1,12 @@
 --#include places writable queue holders weight
--- Called at the end of a handover window. Passes the lock on if there is a waiter in the queue, and
--- otherwise extends it to a full TTL. Only used for exclusive locks.
+-- Called when a handover window ends or runs out of fencing tokens. Passes the lock on if there is a
+-- waiter in the queue. Otherwise, extends it to a full TTL and reserves new tokens. Only used for
+-- exclusive locks.
 -- ARGV[1] value   ARGV[2] this connection's channel
 -- ARGV[3], ARGV[4] as in release.lua, or empty if there are no tokens to give back
 -- ARGV[5] minimum token (wall clock, us)   ARGV[6] ttl, ms
 -- ARGV[7] number of fencing tokens to reserve   ARGV[8] the holder's weight
+-- ARGV[9] present if the window has not ended, so that the lock is kept even if there are waiters
 -- Returns {KEPT, first fencing token}, {PASSED_ON, 0}, {NOT_OURS, 0} or {BAD_COUNTER, 0}.
 local KEPT, PASSED_ON, NOT_OURS, BAD_COUNTER = 1, 0, -1, 3
 local value = ARGV[1]
@@ -21,7 +23,7 @@ if lacks_weight(KEYS[5], value, ARGV[8]) then
   let_in(micros, nil, ARGV[2])
   return {NOT_OURS, 0}
 end
-local first = first_waiter(now)
+local first = not ARGV[9] and first_waiter(now)
 if first and first ~= '' then
   is_ours, failure = take_out(value)
   if not is_ours then

@@ -8,9 +8,9 @@
 //! receives a new lease with its own cancellation token and deadline, and the next fencing token
 //! from the range that the claim reserved.
 //!
-//! The handover window ends after `handover_for`, or when the reserved fencing tokens run out.
-//! Redis is then asked whether other processes are waiting. If they are, the lock goes to the first
-//! of their waiters. Otherwise, a new window begins.
+//! When the handover window ends (`handover_window.rs`), Redis is asked whether other processes are
+//! waiting. If they are, the lock goes to the first of their waiters. Otherwise, a new window
+//! begins.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,7 +23,7 @@ use crate::error::LostReason;
 use crate::table::key_record::{KeyRecord, Locked};
 use crate::table::renewal_plan::Requester;
 use crate::table::wakes::WakeList;
-use crate::table::{ClaimRecord, KeyState, LeaseRef, LocalUser, LockTable, NextStep};
+use crate::table::{KeepRequest, KeyState, LeaseRef, LocalUser, LockTable, NextStep};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::util::clock::{Clock, Moment};
@@ -35,9 +35,8 @@ use crate::util::panic::catch_panic;
 pub(crate) enum ReleaseStep {
     /// Nothing is left to do, because the next local waiter has the claim.
     HandedOver,
-    /// Ask Redis whether other processes are waiting, and reserve this many fencing tokens. Then
-    /// either call [`LockTable::kept`] or release the claim.
-    KeepOrPassOn { fences: u64 },
+    /// Ask Redis to keep the claim. Then either call [`LockTable::kept`] or release the claim.
+    KeepOrPassOn(KeepRequest),
     /// Release the claim in Redis, and then end the turn, if there is one.
     Release(RemovedLease),
     /// Only end the turn. The key is no longer ours, or closing the locker will release it.
@@ -100,23 +99,25 @@ impl LockTable {
         let claim = record
             .claim_of(held)
             .expect("a claim with a successor is held");
-        if claim.is_in_handover_window(self.clock.now()) {
+        let now = self.clock.now();
+        if claim.window.is_open(now) {
             return self.hand_over(record, held, &successor);
         }
-        let fences = claim.holder.options.fences_per_handover_window();
-        record.change_held(held, ClaimRecord::begin_keep_request);
+        let request = record
+            .change_held(held, |claim| claim.begin_keep_request(now))
+            .expect("a claim with a successor is held");
         self.reschedule(&held.state, record);
-        ReleaseStep::KeepOrPassOn { fences }
+        ReleaseStep::KeepOrPassOn(request)
     }
 
-    /// Records that Redis let this process keep the claim for another handover window, and hands
-    /// the claim to the next waiter. If no waiter is left, the caller must release the claim.
+    /// Records that Redis let this process keep the claim, and hands it to the next waiter. If no
+    /// waiter is left, the caller must release the claim.
     pub(crate) fn kept(&self, held: &LeaseRef, fences: Fences, deadline: Moment) -> ReleaseStep {
         let now = self.clock.now();
         let mut record = held.state.lock();
         record.change_held(held, |claim| {
             claim.renewed(deadline, Requester::Holder, now);
-            claim.begin_handover_window(fences, now);
+            claim.end_keep_request(fences, now);
         });
         if let Some(successor) = record.successor(held, &self.clock) {
             return self.hand_over(record, held, &successor);

@@ -25,10 +25,6 @@ pub(crate) const MIN_COUNTER_TTL: Duration = Duration::from_secs(5 * 60);
 /// How far a client's clock can differ from the server's before we log a warning.
 pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
-/// The maximum number of fencing tokens that a handover window reserves. At one token per
-/// microsecond, this is one second's worth.
-const MAX_RESERVED_FENCES: u64 = 1_000_000;
-
 /// Returns the safety margin by which a lease expires locally before it expires in Redis (P3). It
 /// allows for a 1% difference in clock rates, and for the millisecond resolution of the server's
 /// clock.
@@ -218,14 +214,6 @@ impl CheckedOptions {
             && self.kind.is_exclusive()
             && self.hold_at_least.is_none()
     }
-
-    /// Returns the number of fencing tokens to reserve for a handover window. We reserve one per
-    /// microsecond, so that the counter does not run ahead of the clock (P8).
-    pub(crate) fn fences_per_handover_window(&self) -> u64 {
-        let micros = u64::try_from(self.handover_for.as_micros()).unwrap_or(u64::MAX);
-        // We need at least one token for this holder and one for the next.
-        micros.clamp(2, MAX_RESERVED_FENCES)
-    }
 }
 
 /// Clamps a timeout to 100 years, which is effectively forever but cannot overflow clock
@@ -271,17 +259,6 @@ mod tests {
             ..Options::default()
         };
         options.check(Some(&"k".into()), Kind::Mutex).unwrap();
-    }
-
-    #[test]
-    fn the_shortest_handover_window_reserves_a_fence_for_the_next_holder() {
-        let options = Options {
-            handover_for: Duration::from_nanos(1),
-            ..Options::default()
-        };
-        let checked = options.check(Some(&"k".into()), Kind::Mutex).unwrap();
-        assert!(checked.hands_over());
-        assert_eq!(checked.fences_per_handover_window(), 2);
     }
 
     #[test]

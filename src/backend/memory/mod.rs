@@ -18,7 +18,8 @@ use crate::backend::memory::store::{KeyAccess, Store};
 use crate::backend::reply::WatchReply;
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing, PushListener, Replies,
+    HeartbeatReply, IfWaiters, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing,
+    PushListener, Replies,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -236,9 +237,12 @@ impl Backend for Memory {
         &'a self,
         claim: &'a Arc<Claim>,
         fences: Fences,
+        if_waiters: IfWaiters,
         timeout: Duration,
     ) -> BackendFuture<'a, KeepReply> {
-        self.request(&claim.key, timeout, |key| Ok(key.keep(claim, fences.count)))
+        self.request(&claim.key, timeout, |key| {
+            Ok(key.keep(claim, fences.count, if_waiters))
+        })
     }
 
     fn adopt<'a>(

@@ -13,8 +13,8 @@ use uuid::Uuid;
 
 use crate::backend::memory::stored_key::{StoredHolder, StoredKey, StoredWaiter};
 use crate::backend::{
-    Adoption, Attempt, Claim, Fences, Freed, Grant, HeartbeatReply, InheritedPlace, KeepReply,
-    LeaseStatus, Listing, PushSupport, QueuePosition,
+    Adoption, Attempt, Claim, Fences, Freed, Grant, HeartbeatReply, IfWaiters, InheritedPlace,
+    KeepReply, LeaseStatus, Listing, PushSupport, QueuePosition,
 };
 use crate::error::{Fault, LostReason};
 use crate::types::holder::Holders;
@@ -219,14 +219,18 @@ impl KeyAccess<'_> {
         freed
     }
 
-    /// Passes the lock on if there are waiters. Otherwise, extends the lease and reserves new
-    /// tokens.
-    pub(super) fn keep(&mut self, claim: &Claim, token_count: u64) -> KeepReply {
+    /// Extends the lease and reserves new tokens, unless the lock is passed on to a waiter.
+    pub(super) fn keep(
+        &mut self,
+        claim: &Claim,
+        token_count: u64,
+        if_waiters: IfWaiters,
+    ) -> KeepReply {
         let Some(index) = self.index_of(claim) else {
             return KeepReply::NotOurs;
         };
         self.give_back(claim);
-        if !self.entry.queue.is_empty() {
+        if if_waiters == IfWaiters::PassOn && !self.entry.queue.is_empty() {
             self.release_at(index);
             return KeepReply::PassedOn;
         }

@@ -73,7 +73,7 @@ fn closing_removes_a_lease_with_a_pending_keep_request() {
     let f = Fixture::new();
     let (holder, mut waiter) = (f.first().win_with("v", 1), f.behind());
     let held = holder.held.clone();
-    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
+    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn(_)));
     let closing = f.table.close();
     assert_eq!(closing.held.len(), 1);
     let deadline = held.claim.deadline(f.clock.now());

@@ -478,10 +478,10 @@ impl Drop for Holder {
         match self.f.table.release(&self.held) {
             ReleaseStep::HandedOver => {}
             ReleaseStep::Release(removed) | ReleaseStep::EndTurn(removed) => self.end(removed),
-            ReleaseStep::KeepOrPassOn { .. } => match self.kept() {
+            ReleaseStep::KeepOrPassOn(_) => match self.kept() {
                 ReleaseStep::HandedOver => {}
                 ReleaseStep::Release(removed) | ReleaseStep::EndTurn(removed) => self.end(removed),
-                ReleaseStep::KeepOrPassOn { .. } => {
+                ReleaseStep::KeepOrPassOn(_) => {
                     panic!(
                         "K8: after Redis reported no waiters, the release must not ask for them again"
                     )

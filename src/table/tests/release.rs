@@ -1,6 +1,7 @@
 //! Releasing a lease.
 
 use super::*;
+use crate::backend::IfWaiters;
 use crate::error::Cause;
 
 /// A waiter owns the lease as soon as it is handed over, even before the waiter is polled.
@@ -134,7 +135,10 @@ fn a_handover_needs_a_keep_request_after_the_window_ends() {
     let held = holder.held.clone();
     assert!(matches!(
         holder.release(),
-        ReleaseStep::KeepOrPassOn { fences: 10_000 }
+        ReleaseStep::KeepOrPassOn(KeepRequest {
+            fences: 10_000,
+            if_waiters: IfWaiters::PassOn
+        })
     ));
     assert!(successor.poll().is_pending());
     let fences = Fences {
@@ -157,7 +161,7 @@ fn p8_a_handover_needs_a_keep_request_when_the_fencing_tokens_run_out() {
     drop(holder);
     assert!(matches!(
         successor.expect_handover().release(),
-        ReleaseStep::KeepOrPassOn { .. }
+        ReleaseStep::KeepOrPassOn(_)
     ));
 }
 
@@ -167,7 +171,7 @@ fn a_kept_claim_is_released_if_no_waiter_is_left() {
     let holder = f.first().win_with("v", 1);
     let leaver = f.behind();
     let held = holder.held.clone();
-    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
+    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn(_)));
     drop(leaver);
     let deadline = held.claim.deadline(f.clock.now());
     let ReleaseStep::Release(removed) = f.table.kept(&held, Fences::floor(2), deadline) else {
@@ -184,7 +188,7 @@ fn a_claim_is_not_handed_over_after_an_unanswered_keep_request() {
     let holder = f.first().win_with("v", 1);
     let mut successor = f.behind();
     let held = holder.held.clone();
-    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
+    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn(_)));
     let ReleaseStep::Release(removed) = f.table.release(&held) else {
         panic!("K8: a claim with an unanswered keep request must be released");
     };
@@ -216,7 +220,7 @@ fn a_lease_without_auto_renew_is_not_handed_over() {
 fn p9_a_lease_is_not_renewed_during_a_keep_request() {
     let f = Fixture::new();
     let (holder, _waiter) = (f.first().win_with("v", 1), f.behind());
-    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
+    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn(_)));
     for _ in 0..3 {
         f.clock.advance(f.options().ttl / 2);
         assert!(
@@ -237,7 +241,7 @@ fn p4_a_change_during_a_keep_request_is_checked_after_the_handover() {
     let f = Fixture::new();
     let (holder, mut successor) = (f.first().win_with("v", 1), f.behind());
     let held = holder.held.clone();
-    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
+    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn(_)));
     crate::backend::PushListener::changed(&*f.table, "k");
     assert!(f.due().is_empty());
     let deadline = held.claim.deadline(f.clock.now());
@@ -297,7 +301,7 @@ fn p4_a_lease_released_before_its_deadline_does_not_cancel_its_token() {
         let f = Fixture::new();
         let (holder, _waiter) = (f.first().win_with("v", 1), f.behind());
         let (token, held) = (holder.lease.token(), holder.held.clone());
-        assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
+        assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn(_)));
         // The lease expires while its holder's request is in flight.
         f.clock.advance(2 * f.options().ttl);
         assert!(held.lease.is_lost());
@@ -337,7 +341,7 @@ fn p9_the_turn_ends_even_if_a_renewal_is_refused_during_a_keep_request() {
         panic!("{due:?}");
     };
     let (token, held) = (holder.lease.token(), holder.held.clone());
-    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
+    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn(_)));
     let lost = f.table.refused(&request.held, Requester::Watchdog);
     assert!(
         lost.is_none(),

@@ -211,7 +211,7 @@ fn waiting_for_a_writers_release_ends_if_its_lease_is_handed_over() {
     let holder = f.first().win_with("v", 1);
     let mut successor = f.behind();
     let held = holder.held.clone();
-    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
+    assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn(_)));
     let releases = held.state.releases_in_progress().unwrap();
     let mut released = pin!(f.table.wait_for_releases(&releases));
     let mut context = Context::from_waker(Waker::noop());

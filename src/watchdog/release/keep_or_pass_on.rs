@@ -1,34 +1,36 @@
 //! Handles the end of a handover window. For the duration of `handover_for`, a lock passes between
 //! tasks in this process without any request (`table/release.rs`). After that, Redis is asked
-//! whether another process is waiting.
+//! whether another process is waiting. The same request reserves more fencing tokens if they run out
+//! before then.
 
 use crate::backend::{Fences, KeepReply};
-use crate::table::{ReleaseStep, RemovedLease, Requester};
+use crate::table::{KeepRequest, ReleaseStep, RemovedLease, Requester};
 use crate::watchdog::SingleKeyLock;
 use crate::watchdog::release::Release;
 
 impl SingleKeyLock {
     /// Sends the request from the watchdog, because `drop` cannot wait for the reply.
-    pub(super) fn spawn_keep_or_pass_on(&self, fences: u64) {
+    pub(super) fn spawn_keep_or_pass_on(&self, request: KeepRequest) {
         let mut lock = Self::new(&self.core, self.held.clone());
         let core = &self.core;
         let pending = (core.releases.enter(), core.exit_wait.add(self.claim()));
         core.spawn(async move {
-            lock.keep_or_pass_on(fences).await.queue_for_watchdog();
+            lock.keep_or_pass_on(request).await.queue_for_watchdog();
             drop(pending);
         });
     }
 
-    /// Asks Redis to pass the lock on if another process is waiting. Otherwise, the next local
-    /// waiter gets the lock, along with `fences` new fencing tokens. Returns the remaining work.
-    pub(super) async fn keep_or_pass_on(&mut self, fences: u64) -> Release {
+    /// Sends the request, and hands the lock to the next local waiter unless Redis has passed it
+    /// on. Returns the remaining work.
+    pub(super) async fn keep_or_pass_on(&mut self, request: KeepRequest) -> Release {
         let (core, table) = (&self.core, &self.core.table);
         let timeout = core.settings.command_timeout;
         let sent = core.clock.now();
-        let request = core
+        let fences = Fences::floor(request.fences);
+        let reply = core
             .backend
-            .keep(self.claim(), Fences::floor(fences), timeout);
-        let step = match request.await {
+            .keep(self.claim(), fences, request.if_waiters, timeout);
+        let step = match reply.await {
             Ok(KeepReply::Ours { fences, deadline }) => table.kept(&self.held, fences, deadline),
             Ok(KeepReply::PassedOn) => {
                 core.after_release(self.claim(), Requester::Holder, sent);

@@ -20,7 +20,7 @@ impl Drop for SingleKeyLock {
         let _call = self.core.calls.enter();
         match self.core.table.release(&self.held) {
             ReleaseStep::HandedOver => {}
-            ReleaseStep::KeepOrPassOn { fences } => self.spawn_keep_or_pass_on(fences),
+            ReleaseStep::KeepOrPassOn(request) => self.spawn_keep_or_pass_on(request),
             step => self.begin_release(step).queue_for_watchdog(),
         }
     }
@@ -40,7 +40,7 @@ impl SingleKeyLock {
             ReleaseStep::HandedOver => {}
             ReleaseStep::Release(removed) => release.add(&self.held, removed),
             ReleaseStep::EndTurn(removed) => release.add_lost(self.claim(), removed),
-            ReleaseStep::KeepOrPassOn { .. } => unreachable!("a handover window has just begun"),
+            ReleaseStep::KeepOrPassOn(_) => unreachable!("a handover window has just begun"),
         }
         release
     }

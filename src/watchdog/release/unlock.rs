@@ -27,7 +27,7 @@ impl SingleKeyLock {
                 return Ok(());
             }
             // Boxed to keep the future small, because most releases do not need this.
-            ReleaseStep::KeepOrPassOn { fences } => Box::pin(lock.keep_or_pass_on(fences)).await,
+            ReleaseStep::KeepOrPassOn(request) => Box::pin(lock.keep_or_pass_on(request)).await,
             step => lock.begin_release(step),
         };
         release.wait(lock.lease()).await

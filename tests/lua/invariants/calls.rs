@@ -105,6 +105,9 @@ impl Call {
             Kind::Mutex | Kind::Writer => ("keep", Keeps, keys, format!("{ours},,{unused},{FLOOR},{TTL},{block},{weight}")),
             _ => ("heartbeats", Grants, keys, format!("{FLOOR},{to_heartbeats},{ours},{record}")),
         });
+        if matches!(kind, Kind::Mutex | Kind::Writer) {
+            calls.push(("keep", Keeps, keys, format!("{ours},,{unused},{FLOOR},{TTL},{block},{weight},keep")));
+        }
         if kind == Kind::Writer {
             calls.push(("downgrade", Renews, keys, format!("{ours},,{unused},{TTL}")));
         }

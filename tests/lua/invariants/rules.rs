@@ -328,7 +328,8 @@ impl Run<'_> {
     }
 
     fn passes_on(&self) -> bool {
-        self.call.name() == "keep" && !self.before.waiters.is_empty()
+        let is_in_window = self.call.arguments.ends_with(",keep");
+        self.call.name() == "keep" && !is_in_window && !self.before.waiters.is_empty()
     }
 
     #[track_caller]

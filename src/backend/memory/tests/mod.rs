@@ -120,7 +120,10 @@ impl Fixture {
     }
 
     fn keep(&self, claim: &Arc<Claim>) -> KeepReply {
-        now(self.memory.keep(claim, Fences::floor(1), NOW)).unwrap()
+        now(self
+            .memory
+            .keep(claim, Fences::floor(1), IfWaiters::PassOn, NOW))
+        .unwrap()
     }
 
     fn holders(&self, kind: Kind) -> Holders {

@@ -20,8 +20,8 @@ use crate::backend::quorum::member::{Member, Restoration};
 use crate::backend::timeout::pause_aware_timeout;
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    Grant, HeartbeatReply, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing, PatientClaim,
-    PushListener, PushSupport, Replies,
+    Grant, HeartbeatReply, IfWaiters, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing,
+    PatientClaim, PushListener, PushSupport, Replies,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -271,14 +271,17 @@ impl Backend for Link {
         &'a self,
         claim: &'a Arc<Claim>,
         fences: Fences,
+        if_waiters: IfWaiters,
         timeout: Duration,
     ) -> BackendFuture<'a, KeepReply> {
         let deadline = self.deadline(claim);
         self.request(claim, timeout, async move |server, claim| {
-            Ok(match server.keep(&claim, fences, timeout).await? {
-                KeepReply::Ours { fences, .. } => KeepReply::Ours { fences, deadline },
-                other => other,
-            })
+            Ok(
+                match server.keep(&claim, fences, if_waiters, timeout).await? {
+                    KeepReply::Ours { fences, .. } => KeepReply::Ours { fences, deadline },
+                    other => other,
+                },
+            )
         })
     }
 

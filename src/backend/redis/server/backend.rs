@@ -15,7 +15,7 @@ use crate::backend::redis::server::Server;
 use crate::backend::reply::{Committed, MultiKeyReply, WatchReply};
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, IfTaken, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing,
+    HeartbeatReply, IfTaken, IfWaiters, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing,
     MAX_KEYS_PER_REQUEST, MAX_LEASES_PER_REQUEST, PatientClaim, Replies,
 };
 use crate::types::holder::Holders;
@@ -188,9 +188,10 @@ impl Backend for Server {
         &'a self,
         claim: &'a Arc<Claim>,
         fences: Fences,
+        if_waiters: IfWaiters,
         timeout: Duration,
     ) -> BackendFuture<'a, KeepReply> {
-        Box::pin(self.keep(claim, fences, timeout))
+        Box::pin(self.keep(claim, fences, if_waiters, timeout))
     }
 
     fn adopt<'a>(

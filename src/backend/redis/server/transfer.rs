@@ -1,5 +1,5 @@
-//! Transfers a lock from one holder to another without freeing it. This happens at the end of a
-//! handover window, and when a lease is adopted.
+//! Transfers a lock from one holder to another without freeing it. This happens when a
+//! handover needs a request, and when a lease is adopted.
 
 use std::slice;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
-use crate::backend::{Adoption, Claim, Fences, KeepReply};
+use crate::backend::{Adoption, Claim, Fences, IfWaiters, KeepReply};
 use crate::error::{Fault, LostReason};
 use crate::types::options::whole_millis;
 
@@ -24,12 +24,12 @@ const STOLEN: i64 = 0;
 const BAD_COUNTER: i64 = 3;
 
 impl Server {
-    /// Passes the lock on if another process is waiting for it. Otherwise, extends the lease and
-    /// reserves `fences`.
+    /// Extends the lease and reserves `fences`, unless the lock is passed on to another process.
     pub(super) async fn keep(
         &self,
         claim: &Claim,
         fences: Fences,
+        if_waiters: IfWaiters,
         timeout: Duration,
     ) -> Result<KeepReply, Fault> {
         let deadline = Instant::now() + timeout;
@@ -42,6 +42,9 @@ impl Server {
             Argument::Number(fences.count),
             Argument::Number(claim.weight()),
         ]);
+        if if_waiters == IfWaiters::Keep {
+            arguments.push(Argument::Text("keep"));
+        }
         let call = ScriptCall::new(family.keep, keys, &arguments);
         let reply = self.call_without_retry(call, timeout).await?;
         match reply.pair()? {

@@ -150,9 +150,10 @@ impl Backend for Faulty {
         &'a self,
         claim: &'a Arc<Claim>,
         fences: Fences,
+        if_waiters: IfWaiters,
         timeout: Duration,
     ) -> BackendFuture<'a, KeepReply> {
-        let call = async move { self.memory.keep(claim, fences, timeout).await };
+        let call = async move { self.memory.keep(claim, fences, if_waiters, timeout).await };
         let not_ours = KeepReply::NotOurs;
         self.request("keep", |state| &mut state.renewals, timeout, not_ours, call)
     }

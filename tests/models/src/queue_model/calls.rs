@@ -152,6 +152,15 @@ impl Call<'_> {
         Reply::Granted(self.token(demand))
     }
 
+    /// Like `keep`, for a holder that has run out of tokens within its handover window.
+    pub(crate) fn refill(&mut self, value: Name, demand: Demand) -> Reply {
+        if self.server.holder(value).is_none_or(|h| h.remaining == 0) {
+            return Reply::NotOurs;
+        }
+        self.extend(value);
+        Reply::Granted(self.token(demand))
+    }
+
     pub(crate) fn leave(&mut self, value: Name) -> Reply {
         let was_waiting = self.server.queue.iter().any(|p| p.value == value);
         self.server.leave_queue(value);

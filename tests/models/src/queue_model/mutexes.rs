@@ -41,6 +41,15 @@ fn p1_two_clients_exclude_each_other_on_an_unreliable_network() {
 }
 
 #[test]
+fn p1_p8_invariants_hold_for_a_holder_that_asks_for_more_tokens() {
+    const ROLES: &[Role] = &[Role::MUTEX.refilling(); 2];
+    check(Setup {
+        roles: ROLES,
+        ..UNRELIABLE
+    });
+}
+
+#[test]
 fn invariants_hold_if_a_queue_entry_lasts_longer_than_the_ttl() {
     check(Setup {
         life: 3,

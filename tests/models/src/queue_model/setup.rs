@@ -12,6 +12,8 @@ pub(crate) struct Role {
     pub(crate) downgrades: bool,
     /// The client may ask to keep the lock for the next waiter in its process.
     pub(crate) keeps: bool,
+    /// Those requests only ask for more tokens, so they keep the lock even if there are waiters.
+    pub(crate) refills: bool,
     /// The client may cancel before it holds the lock.
     pub(crate) cancels: bool,
     /// The client joins at the front of the queue if another client has already finished.
@@ -47,8 +49,16 @@ impl Role {
             demand,
             downgrades: false,
             keeps: false,
+            refills: false,
             cancels: false,
             inherits: false,
+        }
+    }
+
+    pub(crate) const fn refilling(self) -> Self {
+        Self {
+            refills: true,
+            ..self
         }
     }
 

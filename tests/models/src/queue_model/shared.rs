@@ -71,6 +71,12 @@ fn p1_invariants_hold_for_a_writer_that_keeps_its_lease_with_more_in_flight() {
 }
 
 #[test]
+fn p1_p8_invariants_hold_for_a_writer_that_asks_for_more_tokens_with_more_in_flight() {
+    const ROLES: &[Role; 2] = &[Role::READER, Role::KEEPER.refilling()];
+    check(pair(ROLES));
+}
+
+#[test]
 fn p1_invariants_hold_if_a_successor_joins_ahead_of_the_first_waiter() {
     const WRITERS: &[Role] = &[
         Role::READER,

@@ -151,10 +151,12 @@ impl World {
             messages: Vec::new(),
         };
         let name = request.from;
-        let demand = setup.roles[usize::from(name)].demand;
+        let role = setup.roles[usize::from(name)];
+        let demand = role.demand;
         let reply = match request.script {
             Script::Acquire => call.acquire(name, demand),
             Script::Enqueue => call.enqueue(name, demand, request.age, inheritance),
+            Script::Keep if role.refills => call.refill(name, demand),
             Script::Keep => call.keep(name, demand),
             Script::Leave => call.leave(name),
             Script::Release => call.release(name, demand),

@@ -45,6 +45,7 @@ enum Step {
     Leave(Name),
     Downgrade(Name),
     Keep(Name),
+    Refill(Name),
     Retire(Name),
     Check(Name),
     /// Queries the holders, as a client with the same demand as this value.
@@ -106,6 +107,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => name().prop_map(Step::Leave),
         2 => name().prop_map(Step::Downgrade),
         1 => name().prop_map(Step::Keep),
+        1 => name().prop_map(Step::Refill),
         1 => name().prop_map(Step::Retire),
         1 => name().prop_map(Step::Check),
         1 => name().prop_map(Step::Holders),
@@ -182,6 +184,7 @@ impl Model {
             Step::Leave(name) => call.leave(name),
             Step::Downgrade(name) => call.downgrade(name),
             Step::Keep(name) => call.keep(name, demand(name)),
+            Step::Refill(name) => call.refill(name, demand(name)),
             Step::Retire(name) => call.retire(name, RETIRED),
             Step::Check(name) => call.check(name),
             Step::Holders(name) => call.holders(demand(name)),
@@ -235,7 +238,7 @@ fn is_allowed(step: Step, model: &Model) -> bool {
         }
         Step::Heartbeats(bits) => !model.run.members(bits).is_empty(),
         Step::Downgrade(name) => demand(name) == Demand::WRITER,
-        Step::Keep(name) => {
+        Step::Keep(name) | Step::Refill(name) => {
             let holder = model.server.holder(name);
             let holds = holder.map_or(demand(name), |holder| holder.demand);
             demand(name).is_mutex() || holds == Demand::WRITER
