@@ -37,6 +37,14 @@ impl Fences {
         }
     }
 
+    /// Moves the range up, if necessary, so that it starts after `fence`.
+    pub(crate) fn after(self, fence: u64) -> Self {
+        Self {
+            first: self.first.max(fence + 1),
+            ..self
+        }
+    }
+
     pub(crate) fn one(first: u64) -> Self {
         Self { first, count: 1 }
     }

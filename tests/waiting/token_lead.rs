@@ -4,10 +4,10 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redlease::{Lock, Locker};
-use testkit::{DEADLINE, Replicated, unique_key};
+use testkit::{DEADLINE, Replicated, Server, eventually, unique_key};
 
 use crate::common::stores;
-use crate::common::waiters::{poll_pending, until_one_waits};
+use crate::common::waiters::{connect, poll_pending, until_one_waits};
 use crate::common::watching::DAY;
 
 /// The longest window for which there is a token for every microsecond.
@@ -82,6 +82,33 @@ async fn p8_grants_that_are_collected_with_a_heartbeat_leave_no_lead() {
             let [first, second] = grant_to_two_calls(&lock, &rival).await;
             tokio::join!(first, second);
             assert_next_token_has_no_lead(&rival).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn p8_an_unlock_that_is_cancelled_while_it_reserves_tokens_leaves_no_lead() {
+    let server = Server::start();
+    let locker = connect(&server).await;
+    for kind in KINDS {
+        let [lock, _] = pair(kind, [&locker; 2]);
+        let counter = || server.get(&format!("{{{}}}:fence", lock.key()));
+        for round in 0..=ROUNDS {
+            let guard = lock.lock().await.unwrap();
+            let mut next = Box::pin(lock.lock());
+            poll_pending(&mut next);
+            let before = counter();
+            let mut unlock = Box::pin(guard.unlock());
+            if round == 0 {
+                // This loads the script, so that one poll is enough in the other rounds.
+                unlock.await.unwrap();
+            } else {
+                poll_pending(&mut unlock);
+                eventually("the unlock has reserved tokens", || counter() != before).await;
+                drop(unlock);
+            }
+            next.await.unwrap().unlock().await.unwrap();
+            assert_next_token_has_no_lead(&lock).await;
         }
     }
 }

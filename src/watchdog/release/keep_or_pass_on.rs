@@ -26,7 +26,8 @@ impl SingleKeyLock {
         let (core, table) = (&self.core, &self.core.table);
         let timeout = core.settings.command_timeout;
         let sent = core.clock.now();
-        let fences = Fences::floor(request.fences);
+        // The store then grants exactly these tokens, even if its counter is ahead of our clock.
+        let fences = Fences::floor(request.fences).after(self.held.lease.fence());
         let reply = core
             .backend
             .keep(self.claim(), fences, request.if_waiters, timeout);

@@ -45,6 +45,9 @@ impl Server {
         if if_waiters == IfWaiters::Keep {
             arguments.push(Argument::Text("keep"));
         }
+        // If this call is cancelled or gets no reply, the claim is released (K8), which has to give
+        // these tokens back. It only does so if the counter is at the last of them.
+        claim.reserved.set(fences);
         let call = ScriptCall::new(family.keep, keys, &arguments);
         let reply = self.call_without_retry(call, timeout).await?;
         match reply.pair()? {
