@@ -5,3 +5,4 @@ mod handshakes;
 mod idle_connections;
 mod other_protocols;
 mod out_of_sync_replies;
+mod standbys;

@@ -9,8 +9,13 @@ use parking_lot::Mutex;
 use crate::backend::Claim;
 use crate::backend::redis::connection::Connection;
 
-/// Maps a claim's value to the connections on which it has requests in doubt. A release must be
-/// sent on each of them, so that no key is left behind (P10).
+/// How many connections are kept for one claim. A standby can keep its claim for months, and would
+/// otherwise keep one open for every stall. If a request on an older connection still runs after its
+/// claim has ended, its key is left to expire (P10).
+const MAX_CONNECTIONS_PER_CLAIM: usize = 3;
+
+/// Maps a claim's value to the connections on which it has requests in doubt, oldest first. A release
+/// must be sent on each of them, so that no key is left behind (P10).
 #[derive(Default)]
 pub(super) struct InDoubtRequests(Mutex<HashMap<Arc<str>, Vec<Arc<Connection>>>>);
 
@@ -59,12 +64,17 @@ impl InDoubtRequests {
 
     /// Records that a request for these claims may have run on `connection`, or may still run.
     pub(super) fn add(&self, claims: &[Arc<Claim>], connection: &Arc<Connection>) {
+        // Declared first, so that these connections are closed after the mutex is unlocked.
+        let mut forgotten = Vec::new();
         let mut by_value = self.0.lock();
         for claim in claims {
             let connections = by_value.entry(Arc::clone(&claim.value)).or_default();
             let is_this_one = |known| Arc::ptr_eq(known, connection);
             if !connections.iter().any(is_this_one) {
                 connections.push(Arc::clone(connection));
+            }
+            if connections.len() > MAX_CONNECTIONS_PER_CLAIM {
+                forgotten.push(connections.remove(0));
             }
         }
     }
