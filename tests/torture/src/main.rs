@@ -108,6 +108,12 @@ struct Arguments {
     /// each kind of shared lock in --primitive.
     #[arg(long)]
     crowd: bool,
+    /// The workers' `handover_for`, in milliseconds
+    ///
+    /// A long window shows whether unused fencing tokens push later ones ahead of the clock.
+    #[arg(long, default_value_t = plan::DEFAULT_HANDOVER_FOR, value_name = "MS",
+          value_parser = clap::value_parser!(u64).range(..=1000))]
+    handover_for: u64,
     /// Run half of the workers on another version of redlease, to test compatibility
     ///
     /// VERSION is a release such as 0.3.3, a Git commit, or the path of a torture executable.
@@ -185,6 +191,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let plan = Plan {
         seconds: arguments.seconds,
         seed: arguments.seed,
+        handover_for: arguments.handover_for,
         beside: arguments
             .beside
             .as_deref()
@@ -234,6 +241,7 @@ mod tests {
             },
             short_timeout: true,
             crowd: true,
+            handover_for: 400,
             ports: vec![1, 2, 3],
             resource: "/a b/c".into(),
             lane: 4,

@@ -7,6 +7,9 @@ use crate::faults::{Class, Fault};
 use crate::primitive::{self, Keys, Primitive};
 use crate::protection::Protection;
 
+/// The same as redlease's default, in milliseconds.
+pub const DEFAULT_HANDOVER_FOR: u64 = 10;
+
 /// The configuration of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -19,6 +22,8 @@ pub struct Plan {
     pub protection: Protection,
     /// Whether the workers run the extra tasks of `--crowd`.
     pub crowd: bool,
+    /// The workers' `handover_for`, in milliseconds.
+    pub handover_for: u64,
     pub seed: u64,
     pub faults: Vec<Fault>,
     /// How many faults may be active at the same time.
@@ -38,6 +43,7 @@ impl Plan {
             primitives: vec![Primitive::Mutex],
             protection: Protection::default(),
             crowd: false,
+            handover_for: DEFAULT_HANDOVER_FOR,
             seed: 7,
             faults: named(title, engine)?,
             concurrent_faults: if title == "mix" { 2 } else { 1 },
@@ -88,6 +94,12 @@ impl Plan {
 
     pub fn needs_clocks(&self) -> bool {
         self.faults.iter().any(|fault| fault.needs_clocks())
+    }
+
+    /// Returns `true` if fencing tokens must stay close to the clock. Some faults simulate wrong
+    /// clocks, and the tokens of releases before 0.3.15 can run ahead.
+    pub fn bounds_token_lead(&self) -> bool {
+        !self.needs_clocks() && !self.faults.contains(&Fault::Lag) && self.beside.is_none()
     }
 
     pub fn has_slow_replies(&self) -> bool {

@@ -275,6 +275,11 @@ impl Outcome {
             "lost updates to a counter protected by a lock alone, without fencing tokens: {}",
             tally.lost_unfenced
         );
+        let lead = match self.findings.largest_lead {
+            Some(lead) => format!("{:.1} ms", lead as f64 / MS as f64),
+            None => "not checked".to_owned(),
+        };
+        println!("furthest that a fencing token was ahead of the clock: {lead}");
         let stale = self.findings.inconclusive_reader_tokens;
         if stale > 0 {
             println!(

@@ -236,6 +236,10 @@ fn check(
     let history = &target.history;
     let runs: Vec<_> = seen.iter().map(|servers| majority::of(servers)).collect();
     let mut findings = history.with(|record| checker::check(record, &runs, plan.class(), end));
+    if plan.bounds_token_lead() {
+        let window = plan.handover_for * MS;
+        history.with(|record| findings.check_leads(record, checker::boot_time(), window));
+    }
     if plan.class() == Class::Safe {
         findings.violations.extend(match plan.engine {
             Engine::Quorum => leaks(history, seen, end),

@@ -43,6 +43,9 @@ pub struct Arguments {
     /// Take part in a run with a crowd
     #[arg(long)]
     pub crowd: bool,
+    /// The locker's `handover_for`, in milliseconds
+    #[arg(long)]
+    pub handover_for: u64,
     /// Ports of the proxies in front of the servers, of the sentinels, or of the cluster nodes
     #[arg(long, value_delimiter = ',')]
     pub ports: Vec<u16>,
@@ -66,6 +69,7 @@ impl Arguments {
         let mut words = vec![
             format!("--engine={}", self.engine.name()),
             format!("--primitives={}", primitives.join(",")),
+            format!("--handover-for={}", self.handover_for),
             format!("--ports={}", ports.join(",")),
             format!("--resource={}", self.resource.display()),
             format!("--lane={}", self.lane),
@@ -79,7 +83,9 @@ impl Arguments {
     }
 
     fn builder(&self) -> Builder {
-        let mut builder = Locker::builder().owner(owner_label(self.lane, self.life));
+        let mut builder = Locker::builder()
+            .owner(owner_label(self.lane, self.life))
+            .handover_for(Duration::from_millis(self.handover_for));
         if self.short_timeout {
             builder = builder.command_timeout(slow_replies::COMMAND_TIMEOUT);
         }

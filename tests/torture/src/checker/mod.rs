@@ -10,6 +10,7 @@ mod disruptions;
 mod failovers;
 mod idle;
 mod keys;
+mod lead;
 mod leaders;
 mod min_hold;
 mod order;
@@ -19,6 +20,7 @@ mod scenario;
 use std::collections::{BTreeMap, HashMap};
 
 use disruptions::Disruptions;
+pub use lead::boot_time;
 pub use leaders::Leaders;
 
 use crate::faults::{Class, Fault};
@@ -67,6 +69,8 @@ pub struct Findings {
     /// The number of readers whose token was too small, after a fault that may have lost the
     /// counter.
     pub inconclusive_reader_tokens: usize,
+    /// How far any fencing token was ahead of the clock, in nanoseconds, if that was checked.
+    pub largest_lead: Option<u64>,
     /// The number of minimum holds that could be checked.
     pub min_holds: usize,
     pub leaders: Leaders,
