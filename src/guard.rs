@@ -784,8 +784,9 @@ impl LockGuard {
     ///
     /// # Where the data must be stored
     ///
-    /// The data must be on the same server as the lock. This is always the case with a single
-    /// server or with Sentinel. Quorum and in-memory lockers do not support this method.
+    /// The pipeline always runs on the lock's server and database, so the data has to [stay with
+    /// the lock](crate::guide::maintenance#what-depends-on-a-locks-server-and-name). Quorum and
+    /// in-memory lockers do not support this method.
     ///
     /// On Redis Cluster, every key in the pipeline must use the lock's hash tag, or the pipeline is
     /// rejected. For example, use `{lock:invoice:42}:state` with the lock `lock:invoice:42`, and

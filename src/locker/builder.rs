@@ -133,7 +133,8 @@ impl Builder {
     /// Sets a prefix that is prepended to every key.
     ///
     /// Use this to keep locks separate from your application's data. By default, there is no
-    /// prefix.
+    /// prefix. Changing it [renames every
+    /// lock](crate::guide::maintenance#what-depends-on-a-locks-server-and-name).
     ///
     /// # Examples
     ///
