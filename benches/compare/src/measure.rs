@@ -28,6 +28,8 @@ pub struct Case {
     pub is_cluster: bool,
     /// Whether the single server has a replica.
     pub has_replica: bool,
+    /// Whether standalone servers run with `appendfsync always`. Otherwise, they persist nothing.
+    pub is_persistent: bool,
     /// How many replicas redlease waits for.
     pub wait_for_replicas: u32,
     /// The one-way delay of the link to each server, or `None` for a direct loopback connection.
@@ -77,8 +79,12 @@ pub fn run(case: &Case) -> Result<Samples> {
     } else if case.has_replica {
         Replicated::start(1).servers
     } else {
+        let launch = match case.is_persistent {
+            true => Launch::with(&["--appendonly", "yes", "--appendfsync", "always"]),
+            false => Launch::default(),
+        };
         (0..case.servers)
-            .map(|_| Launch::default().start())
+            .map(|_| launch.clone().start())
             .collect::<io::Result<Vec<_>>>()?
     };
     // The replica is not used directly or included in the counts.

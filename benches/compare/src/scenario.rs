@@ -20,6 +20,8 @@ pub enum Scenario {
     ScopedLink,
     /// The same on loopback
     Scoped,
+    /// Guards are dropped, over a link to a server with `appendfsync always`: new names, 16 tasks
+    PersistentLink,
     /// Guards are dropped in the blocking API, over a link: 1 and 16 threads
     BlockingLink,
     /// The same on loopback
@@ -160,6 +162,7 @@ impl Scenario {
             Self::UncontendedLink => "`unlock().await` over a link, a key for each task",
             Self::ScopedLink => "dropped guards over a link, by tasks",
             Self::Scoped => "dropped guards on loopback, by tasks",
+            Self::PersistentLink => "dropped guards over a link, `appendfsync always`, by tasks",
             Self::BlockingLink => "blocking API over a link, by threads",
             Self::Blocking => "blocking API on loopback, by threads",
             Self::Quorum => "quorum, a key for each task",
@@ -189,6 +192,7 @@ impl Scenario {
             Self::UncontendedLink => [1, 16].map(|tasks| scale.awaited_link(tasks)).into(),
             Self::ScopedLink => scale.scoped(Some(ONE_WAY_NEARBY)),
             Self::Scoped => scale.scoped(None),
+            Self::PersistentLink => vec![scale.persistent_link()],
             Self::BlockingLink => scale.blocking(Some(ONE_WAY_NEARBY)),
             Self::Blocking => scale.blocking(None),
             Self::Quorum => [(3, 1), (3, 64), (5, 1), (5, 64)]
@@ -308,6 +312,7 @@ impl Scale {
             servers: 1,
             is_cluster: false,
             has_replica: false,
+            is_persistent: false,
             wait_for_replicas: 0,
             delay: None,
             has_regions: false,
@@ -350,18 +355,36 @@ impl Scale {
 
     /// The loads that let guards go out of scope.
     fn scoped(self, delay: Option<Duration>) -> Vec<Entry> {
-        let entries = scoped_loads(&[1, 16, 256]).map(|(label, load)| {
-            let contenders = match load.names {
-                Names::New => &[Redlease, Rslock, AsyncRedisLock, Distkit][..],
-                // async-redis-lock would find its own key still set, so we would only be measuring
-                // its retry interval.
-                Names::OnePerTask => &[Redlease, Rslock, Distkit][..],
-            };
-            let mut case = self.case(1, contenders);
-            (case.load, case.delay) = (Load::Scoped(load), delay);
-            entry(&label, case, [CYCLES, REQUESTS])
+        let entries = scoped_loads(&[1, 16, 256]).map(|load| {
+            let case = self.scoped_case(load, delay);
+            entry(&load.label(), case, [CYCLES, REQUESTS])
         });
         entries.collect()
+    }
+
+    /// One of the loads that let guards go out of scope, on a server that persists every write.
+    fn persistent_link(self) -> Entry {
+        let load = Scoped {
+            tasks: 16,
+            names: Names::New,
+        };
+        let mut case = self.scoped_case(load, Some(ONE_WAY_NEARBY));
+        case.is_persistent = true;
+        entry(&load.label(), case, [CYCLES])
+    }
+
+    fn scoped_case(self, load: Scoped, delay: Option<Duration>) -> Case {
+        let contenders = match load.names {
+            Names::New => &[Redlease, Rslock, AsyncRedisLock, Distkit][..],
+            // async-redis-lock would find its own key still set, so we would only be measuring its
+            // retry interval.
+            Names::OnePerTask => &[Redlease, Rslock, Distkit][..],
+        };
+        Case {
+            load: Load::Scoped(load),
+            delay,
+            ..self.case(1, contenders)
+        }
     }
 
     /// The loads that let guards of the blocking API go out of scope.
@@ -371,10 +394,10 @@ impl Scale {
             Sample::cycles_per_second,
             Some(Fixed(Floor)),
         );
-        let entries = scoped_loads(&[1, 16]).map(|(label, load)| {
+        let entries = scoped_loads(&[1, 16]).map(|load| {
             let mut case = self.case(1, &[Floor, Redlease]);
             (case.load, case.delay) = (Load::Blocking(load), delay);
-            entry(&label, case, [rate])
+            entry(&load.label(), case, [rate])
         });
         entries.collect()
     }
@@ -480,13 +503,10 @@ fn entry(label: &str, case: Case, figures: impl Into<Vec<Figure>>) -> Entry {
     }
 }
 
-/// Returns the labelled scoped-guard loads for each number of tasks.
-fn scoped_loads(tasks: &[usize]) -> impl Iterator<Item = (String, Scoped)> {
-    let names = [("new names", Names::New), ("own name", Names::OnePerTask)];
-    names.into_iter().flat_map(move |(label, names)| {
-        let load = move |&tasks| (format!("{label} × {tasks}"), Scoped { tasks, names });
-        tasks.iter().map(load)
-    })
+/// Returns the scoped-guard loads for each number of tasks.
+fn scoped_loads(tasks: &[usize]) -> impl Iterator<Item = Scoped> {
+    let names = [Names::New, Names::OnePerTask].into_iter();
+    names.flat_map(move |names| tasks.iter().map(move |&tasks| Scoped { tasks, names }))
 }
 
 fn cycles(tasks: usize, key: Option<&str>) -> Cycles {

@@ -14,6 +14,17 @@ pub struct Scoped {
     pub names: Names,
 }
 
+impl Scoped {
+    /// Returns the load's label in the table.
+    pub fn label(self) -> String {
+        let names = match self.names {
+            Names::New => "new names",
+            Names::OnePerTask => "own name",
+        };
+        format!("{names} × {}", self.tasks)
+    }
+}
+
 /// Which keys a task locks.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Names {

@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 use crate::contender::Contender;
 use crate::figure::{Spread, text};
 use crate::scenario::Scenario::{
-    self, Blocking, BlockingLink, Cluster, FourProcesses, HandOff, Quorum, QuorumContended,
-    Replica, Requests, Scoped, ScopedLink, Uncontended, UncontendedLink,
+    self, Blocking, BlockingLink, Cluster, FourProcesses, HandOff, PersistentLink, Quorum,
+    QuorumContended, Replica, Requests, Scoped, ScopedLink, Uncontended, UncontendedLink,
 };
 use crate::scenario::{
     CYCLES_PER_SECOND, HAND_OFF_MILLIS, JAINS_INDEX, REQUESTS_PER_ACQUISITION, SERVER_MICROS,
@@ -20,9 +20,14 @@ use crate::table::{Row, Setting};
 /// A row on the page: its name there, and its scenario and label in the full table.
 type Line = (&'static str, Scenario, &'static str);
 
-const OVER_A_LINK: [Line; 11] = [
+const OVER_A_LINK: [Line; 12] = [
     ("a new name each time, 1 task", ScopedLink, "new names × 1"),
     ("16 tasks", ScopedLink, "new names × 16"),
+    (
+        "16 tasks, with `appendfsync always`",
+        PersistentLink,
+        "new names × 16",
+    ),
     ("256 tasks", ScopedLink, "new names × 256"),
     ("the same name again, 1 task", ScopedLink, "own name × 1"),
     ("16 tasks", ScopedLink, "own name × 16"),
@@ -107,7 +112,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
          The first two tables show how many times per second a lock can be acquired and released, with no \
          work in between. Each row compares redlease with the fastest of rslock, async-redis-lock and distkit, \
          or with bare redis-rs for the blocking API, replicas and Cluster. The ratio is redlease's rate divided by \
-         the other's.\n\n\
+         the other's. The servers run without persistence, unless a row says otherwise.\n\n\
          ## Over a link\n\n\
          The round trip takes {} ms, which is typical within a data centre. The last two rows wait for \
          each release. The others just drop the guard.\n\n{}\n\

@@ -157,6 +157,8 @@ fn notes(setting: &Setting) -> String {
          about 1,000 cycles per second. Its `try_lock` does not have that delay. It supports neither fencing \
          nor a quorum.\n\
          - The TTL is 10 s, unless the table says otherwise.\n\
+         - The servers run without persistence, unless the load mentions `appendfsync always`. The \
+         append-only file is then in the temporary directory, so set `TMPDIR` if that is not on a disk.\n\
          - Requests are counted with `INFO commandstats` and summed over all servers. They include \
          scripts, connection and channel commands, and `SET` if the client sends it directly, but not the \
          commands that scripts run. Server and client times are the user and system CPU time of those \
