@@ -778,9 +778,10 @@ impl LockGuard {
     ///
     /// The return value is the same as for `pipeline.query_async`, and `ignore()` and
     /// `ignore_errors()` work as usual. Calling `atomic()` makes no difference. As in a Redis
-    /// transaction, **a failing command does not roll back or stop the other commands**. Some
-    /// mistakes are caught before any command runs: unknown commands, the wrong number of arguments
-    /// and, on Redis 7 and later, missing permissions.
+    /// transaction, **a failing command does not roll back or stop the other commands**. A check
+    /// before they run catches most unknown commands, wrong numbers of arguments and, on Redis 7 and
+    /// later, missing permissions. It misses a command that has no arguments at all, such as `DEL`
+    /// with an empty list of keys.
     ///
     /// # Where the data must be stored
     ///
@@ -817,7 +818,8 @@ impl LockGuard {
     /// * Integer replies of 2^53 or more lose precision. You can convert them to a float, but
     ///   converting them to an integer fails.
     /// * Replies use the RESP2 format. You will only notice this if you ask for a `redis::Value`.
-    /// * Commands that are not allowed in scripts, such as `SUBSCRIBE`, fail.
+    /// * Commands that are not allowed in scripts, such as `EVAL` and `SUBSCRIBE`, fail, but the
+    ///   other commands still run.
     /// * Blocking commands fail or return immediately, depending on the server. Use `LPOP` instead
     ///   of `BLPOP`, and `XREAD` without `BLOCK`.
     ///

@@ -173,8 +173,8 @@ pub enum Holds {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Holders {
-    /// The current holders, sorted by when their leases expire. Holders whose leases have already
-    /// expired are not included.
+    /// The current holders, sorted by key if the lock has [several](crate::Locker::all), and then
+    /// by when their leases expire. Holders whose leases have already expired are not included.
     pub holders: Vec<Holder>,
     /// The number of live waiters in the Redis queue.
     ///
