@@ -297,8 +297,8 @@ impl Builder {
     ///
     /// If `count` equals the number of replicas of each master, no failover or partition can give a
     /// lock to two holders. See [promise P14](crate::guide::promises) for the assumptions behind
-    /// this, and for what a smaller count guarantees. Processes can share locks whether or not they
-    /// use this setting, but only the ones that use it are protected.
+    /// this, and for what a smaller count guarantees. Use this setting in every process, because
+    /// one without it can hold a lock at the same time as one with it.
     ///
     /// # Cost
     ///
