@@ -339,7 +339,7 @@ impl LockGuard {
     ///
     /// Tokens follow real-time order: if one acquisition completes before another starts, the first
     /// has the smaller token. If Redis loses its data or the counter expires, this [depends on the
-    /// clients' clocks](crate::guide::promises#p8-fencing).
+    /// clocks](crate::guide::promises#p8-fencing).
     ///
     /// The exception is a loss that has not been noticed yet, for example after `force_release`.
     /// The lease can then still be [handed over](crate::Lock::handover_for) to another task, with a

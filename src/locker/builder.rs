@@ -354,9 +354,8 @@ impl Builder {
     /// The counter is a small key stored alongside the lock. The guide explains [how much memory
     /// the counters use](crate::guide::data#memory).
     ///
-    /// Once a counter has expired, the next token is derived from the client's clock. Tokens
-    /// therefore stay in order across a longer gap between two acquisitions, as long as the two
-    /// clients' clocks differ by less than this TTL.
+    /// Once a counter has expired, the next token is derived from the time, so the order of the
+    /// tokens [depends on the clocks](crate::guide::promises#p8-fencing).
     ///
     /// The TTL must be between 5 minutes and 100 years. The default is 1 hour. All processes that
     /// share locks should use the same value. The setting has no effect on an in-memory locker.
