@@ -183,10 +183,11 @@ impl Lock {
     /// done.
     ///
     /// While Redis is unreachable, this method retries for up to
-    /// [`outage_limit`](Self::outage_limit). However, it does not contact Redis if this locker or
-    /// one of its clones holds the same mutex or writer, or is already trying to acquire it. It
-    /// then returns `None` immediately, or [`Error::Unavailable`] if that other call is retrying
-    /// after a failed request. A guard that has just been dropped does not count as a holder.
+    /// [`outage_limit`](Self::outage_limit). However, it does not contact Redis if it would have to
+    /// wait behind a guard or another call of this locker or its clones. For permits, calls that are
+    /// still in flight count against the limit. It then returns `None` immediately, or
+    /// [`Error::Unavailable`] if that other call is retrying after a failed request. A guard that
+    /// has just been dropped does not count as a holder, unless it was already lost.
     ///
     /// If you keep getting `None`, use [`holder`](Self::holder) to find out who has the lock.
     /// Another program may have set the key without a TTL.
@@ -242,8 +243,10 @@ impl Lock {
     ///
     /// This method has the same errors, panics and cancel safety as [`try_lock`](Self::try_lock).
     /// If Redis does not respond within `limit`, it returns [`Error::Unavailable`] rather than
-    /// `None`. It also returns that error if `limit` elapses while the call is still [waiting for
-    /// queued releases](crate::guide::primitives#backpressure).
+    /// `None`, unless [a guard or another attempt was in its
+    /// way](crate::guide::promises#p13-trouble-is-not-loss). It also returns that error if `limit`
+    /// elapses while the call is still [waiting for queued
+    /// releases](crate::guide::primitives#backpressure).
     ///
     /// # Examples
     ///
@@ -347,7 +350,7 @@ impl Lock {
     /// Returns the current holder of the lock, or `None` if it is free.
     ///
     /// This also works if the lock was acquired by a program that does not use redlease. If there
-    /// are several holders, this method returns the one whose lease expires first.
+    /// are several holders, this method returns the first of [`Holders::holders`].
     ///
     /// On a quorum, it returns the holder that has a majority of the servers. If the answer depends
     /// on servers that are not responding, it fails with [`Error::Unavailable`].
