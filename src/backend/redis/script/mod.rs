@@ -172,20 +172,20 @@ impl ScriptLoads {
 
 #[cfg(test)]
 mod tests {
+    use super::names::SCRIPTS;
     use super::*;
     use crate::types::options::COUNTER_TTL;
 
     #[test]
     fn the_counter_ttl_is_embedded_in_every_script() {
         let usual = Scripts::new(COUNTER_TTL);
-        let usual = usual.get(Script::Acquire);
-        assert!(usual.text.starts_with("local COUNTER_TTL = '3600000'\n"));
         let other = Scripts::new(Duration::from_secs(24 * 60 * 60));
-        let other = other.get(Script::Acquire);
-        assert!(other.text.starts_with("local COUNTER_TTL = '86400000'\n"));
-        assert_ne!(other.digest, usual.digest);
-        for name in NAMES {
-            assert_eq!(text(name, 1).matches("COUNTER_TTL =").count(), 1, "{name}");
+        for &script in SCRIPTS {
+            let (usual, other) = (usual.get(script), other.get(script));
+            assert!(usual.text.starts_with("local COUNTER_TTL = '3600000'\n"));
+            assert!(other.text.starts_with("local COUNTER_TTL = '86400000'\n"));
+            assert_ne!(other.digest, usual.digest);
+            assert_eq!(other.text.matches("COUNTER_TTL =").count(), 1, "{script:?}");
         }
     }
 }

@@ -22,7 +22,10 @@ impl Server {
         script: Script,
         connection: &Connection,
     ) -> Result<(), Fault> {
-        let Some(end) = connection.grace_end.filter(|_| self.can_grant(script)) else {
+        let Some(end) = connection
+            .grace_end
+            .filter(|_| self.waits_for_grace(script))
+        else {
             return Ok(());
         };
         // A quorum also uses servers that failed the checks at connect time, so check again here.
@@ -45,20 +48,13 @@ impl Server {
         Ok(())
     }
 
-    /// Returns `true` if the script can make its caller a holder, or give it a vote in a quorum.
-    fn can_grant(&self, script: Script) -> bool {
+    /// Returns `true` if the script has to wait for the grace period to end.
+    fn waits_for_grace(&self, script: Script) -> bool {
         match script {
-            Script::Acquire
-            | Script::AcquireAll
-            | Script::AcquireMember
-            | Script::Adopt
-            | Script::SharedAcquire
-            | Script::SharedHeartbeats
-            | Script::SharedAdopt => true,
             // In a quorum, the queue only nominates a waiter (T1). It has to stay on the same
             // server, because that is where other processes expect it.
-            Script::Enqueue | Script::SharedEnqueue => self.mode == ServerMode::Standalone,
-            _ => false,
+            Script::Enqueue | Script::SharedEnqueue if self.mode == ServerMode::Quorum => false,
+            _ => script.can_grant(),
         }
     }
 }
