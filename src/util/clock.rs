@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+#[cfg(unix)]
+use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -18,6 +20,11 @@ use crate::util::sync::AtomicU64;
 /// The initial reading for clocks that do not start at boot. It is nonzero because we use zero to
 /// mean "earlier than any reading".
 const FIRST_READING: u64 = 1_000_000_000;
+
+#[cfg(any(target_os = "linux", target_os = "android"))]
+const SYSTEM_CLOCK: ClockId = ClockId::Boottime;
+#[cfg(all(unix, not(any(target_os = "linux", target_os = "android"))))]
+const SYSTEM_CLOCK: ClockId = ClockId::Monotonic;
 
 /// A reading of the [`Clock`], in nanoseconds.
 ///
@@ -148,14 +155,7 @@ fn is_paused() -> bool {
 
 #[cfg(unix)]
 fn system_now() -> Moment {
-    use rustix::time::{ClockId, clock_gettime};
-
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    const ID: ClockId = ClockId::Boottime;
-    #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    const ID: ClockId = ClockId::Monotonic;
-
-    let now = clock_gettime(ID);
+    let now = clock_gettime(SYSTEM_CLOCK);
     Moment((now.tv_sec as u64) * 1_000_000_000 + now.tv_nsec as u64)
 }
 
@@ -178,6 +178,24 @@ mod tests {
         let first = clock.now();
         std::thread::sleep(Duration::from_millis(2));
         assert!(clock.now().since(first) >= Duration::from_millis(2));
+    }
+
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    #[test]
+    fn p3_the_system_clock_counts_the_time_that_the_machine_is_suspended() {
+        // The readings cannot tell the two clocks apart on a machine that was never suspended.
+        assert_eq!(
+            SYSTEM_CLOCK,
+            ClockId::Boottime,
+            "P3: a lease must keep running out while the machine is suspended"
+        );
+        let since_boot = || Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap();
+        let readings = [
+            since_boot(),
+            Clock::System.now().since(Moment(0)),
+            since_boot(),
+        ];
+        assert!(readings.is_sorted(), "{readings:?}");
     }
 
     #[tokio::test]
