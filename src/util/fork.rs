@@ -70,6 +70,8 @@ impl<T> PerProcess<T> {
 #[cfg(unix)]
 #[cfg(test)]
 mod tests {
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+    use std::sync::atomic::{AtomicBool, Ordering};
     use std::thread;
     use std::time::{Duration, Instant};
 
@@ -84,23 +86,38 @@ mod tests {
         static LIST: PerProcess<Mutex<Vec<u8>>> = PerProcess::new(Mutex::default);
         let mut locked = LIST.get().lock();
         locked.push(1);
+        assert!(is_true_in_fork(|| LIST.get().lock().is_empty()));
+    }
+
+    /// A daemon forks twice.
+    #[test]
+    fn a_grandchild_does_not_share_its_parents_value() {
+        static IS_USED: PerProcess<AtomicBool> = PerProcess::new(AtomicBool::default);
+        let is_first_use = || !IS_USED.get().swap(true, Ordering::Relaxed);
+        assert!(is_first_use());
+        assert!(
+            is_true_in_fork(|| is_first_use() && is_true_in_fork(is_first_use)),
+            "each process in a chain of forks should create its own value"
+        );
+    }
+
+    /// Evaluates `condition` in a forked child.
+    fn is_true_in_fork(condition: impl FnOnce() -> bool) -> bool {
         let Fork::Parent(child) = fork().unwrap() else {
-            let inherited = LIST.get().lock().len();
-            std::process::exit(inherited as i32);
+            // Unwinding would end the child's only thread, which counts as a successful exit.
+            let is_true = catch_unwind(AssertUnwindSafe(condition)).unwrap_or(false);
+            std::process::exit(i32::from(!is_true));
         };
-        drop(locked);
         let deadline = Instant::now() + Duration::from_secs(30);
-        let status = loop {
-            let status = waitpid_nohang(child).unwrap();
-            if status.is_some() {
-                break status;
+        loop {
+            if let Some(status) = waitpid_nohang(child).unwrap() {
+                return status == 0;
             }
             if Instant::now() > deadline {
                 kill_process(Pid::from_raw(child).unwrap(), Signal::KILL).unwrap();
                 panic!("the forked child did not exit");
             }
             thread::sleep(Duration::from_millis(1));
-        };
-        assert_eq!(status, Some(0));
+        }
     }
 }
