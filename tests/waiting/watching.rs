@@ -349,11 +349,13 @@ async fn a_watch_reports_a_long_outage_once_and_then_the_recovery() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_reports_a_refusal_once_and_continues() {
+async fn a_watch_reports_a_refusal_immediately_and_only_once_and_continues() {
     let locker = Locker::in_memory();
     let mut watch = locker.mutex("key").watch();
     let of_another_kind = locker.reader("key").lock().await.unwrap();
-    let refused = watch.changed().await;
+    let refused = watch.changed();
+    let what = "the watch reports the refusal, without waiting for its outage_limit";
+    let refused = within(Duration::from_millis(1), what, refused).await;
     assert!(matches!(refused, Err(Error::Refused { .. })), "{refused:?}");
     assert!(timeout(DEADLINE, watch.changed()).await.is_err());
     drop(of_another_kind);
