@@ -2,8 +2,8 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::task::{Context, Poll};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -58,6 +58,8 @@ pub struct Job {
     /// Whether `ended` was cancelled when the job was dropped.
     was_cancelled: oneshot::Receiver<bool>,
     running: BoxFuture<'static, Option<()>>,
+    /// The waker that the latest step was given.
+    waker: Arc<WakeFlag>,
 }
 
 impl Job {
@@ -96,14 +98,26 @@ impl Job {
             steps,
             was_cancelled,
             running,
+            waker: Arc::default(),
         }
     }
 
     /// Polls the job once.
     pub fn assert_takes_a_step(&mut self, case: &str) {
         let before = self.steps();
-        assert_eq!((&mut self.running).now_or_never(), None, "{case}");
+        self.waker = Arc::default();
+        let waker = Waker::from(Arc::clone(&self.waker));
+        let outcome = self.running.poll_unpin(&mut Context::from_waker(&waker));
+        assert_eq!(outcome, Poll::Pending, "{case}");
         assert_eq!(self.steps(), before + 1, "the job should run: {case}");
+    }
+
+    /// Asserts that the job's task has been woken since its latest step. The job never wakes itself.
+    pub fn assert_was_woken(&self, case: &str) {
+        assert!(
+            self.waker.0.load(Ordering::SeqCst),
+            "the loss must wake an idle job, or it is never dropped: {case}"
+        );
     }
 
     /// Polls the job once, without giving the watchdog a chance to run first. Returns whether `ended`
@@ -123,6 +137,15 @@ impl Job {
 
     fn steps(&self) -> u32 {
         self.steps.load(Ordering::Relaxed)
+    }
+}
+
+#[derive(Default)]
+struct WakeFlag(AtomicBool);
+
+impl Wake for WakeFlag {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::SeqCst);
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use redlease::{Error, LockGuard, Locker, LostReason};
 use testkit::{DEADLINE, Server, eventually, eventually_blocking, unique_key, until_released};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::common::waiters::{connect, each_kind, within};
@@ -497,12 +498,22 @@ async fn run_drops_the_job_when_the_lease_is_lost() {
     let lock = lock.renew_every(Duration::from_millis(50));
     let dropped = Arc::new(AtomicBool::new(false));
     let flag = Flag(Arc::clone(&dropped));
-    let run = lock.run(async |guard| {
-        server.command::<()>(&["DEL", guard.key()]);
-        let _flag = flag;
-        std::future::pending::<()>().await;
+    let (started, has_started) = oneshot::channel();
+    // In this task, a timeout would poll `run` once more, and hide that the loss did not wake it.
+    let run = tokio::spawn(async move {
+        let job = async |guard: &LockGuard| {
+            let _flag = flag;
+            started.send(guard.lost()).unwrap();
+            std::future::pending::<()>().await;
+        };
+        lock.run(job).await
     });
-    let outcome = within(DEADLINE, "`run` returns", run).await;
+    let lost = within(DEADLINE, "the job starts", has_started).await;
+    server.command::<()>(&["DEL", &key]);
+    within(DEADLINE, "the lost token fires", lost.unwrap().cancelled()).await;
+    // No request is needed from here on, so this is ample even on a busy machine.
+    let outcome = within(DEADLINE / 6, "the loss wakes `run`", run).await;
+    let outcome = outcome.unwrap();
     assert!(dropped.load(Ordering::SeqCst));
     match outcome {
         Err(Error::Lost(lost)) => assert!(matches!(lost.reason(), LostReason::Removed)),

@@ -164,7 +164,7 @@ async fn run_does_not_wait_for_the_release_of_a_lease_lost_in_an_outage() {
             .expect("the routine should only run once");
         pending::<()>().await;
     });
-    let outcome = outcome.await;
+    let outcome = done("`run` returns", outcome).await;
     let late = Instant::now().duration_since(*at.get().expect("the routine should have started"));
     assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
     assert!(

@@ -106,6 +106,7 @@ async fn p16_a_job_takes_no_step_after_any_kind_of_loss() {
                 Stolen => assert!(store.steal(key)),
             }
             done("the lease ends", job.ended.cancelled()).await;
+            job.assert_was_woken(&case);
             job.assert_takes_no_step(&case);
         })
         .await;
