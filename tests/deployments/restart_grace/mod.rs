@@ -23,9 +23,10 @@ const MOMENT: Duration = Duration::from_millis(200);
 /// An uptime, in seconds.
 const YEAR: u64 = 365 * DAY.as_secs();
 
-/// Returns a builder whose locks have the longest TTL that the grace period allows.
+/// Returns a builder whose TTL is shorter than its grace period, so that a test fails if the TTL is
+/// used in its place.
 fn with_grace(grace: Duration) -> Builder {
-    Locker::builder().restart_grace(grace).ttl(grace)
+    Locker::builder().restart_grace(grace).ttl(grace * 3 / 4)
 }
 
 /// Returns a proxy that makes the server appear to have been up for a year.
@@ -46,7 +47,7 @@ fn tell_true_uptime(proxy: &Proxy) {
 /// Asserts that a call failed because of the grace period, and returns the remaining seconds that
 /// the error reports.
 #[track_caller]
-fn assert_in_grace<T: Debug>(outcome: Result<T, Error>) -> u64 {
+pub(crate) fn assert_in_grace<T: Debug>(outcome: Result<T, Error>) -> u64 {
     let Err(Error::Unavailable { source, .. }) = &outcome else {
         panic!("expected Error::Unavailable, got {outcome:?}");
     };

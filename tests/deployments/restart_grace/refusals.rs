@@ -35,7 +35,7 @@ async fn p15_a_longer_ttl_is_invalid_wherever_it_comes_from() {
     assert_invalid(Locker::builder().restart_grace(SHORT).in_memory());
     assert_invalid(with_grace(DAY).ttl(longer).in_memory());
     let store = redlease::InMemory::new();
-    let locker = with_grace(DAY).in_memory_on(&store).unwrap();
+    let locker = with_grace(DAY).ttl(DAY).in_memory_on(&store).unwrap();
     for lock in each_kind(&locker) {
         assert_invalid(lock.ttl(longer).try_lock().await);
     }
