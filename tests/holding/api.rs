@@ -401,6 +401,7 @@ async fn builder_defaults_apply_unless_a_lock_overrides_them() {
         .max_hold(70 * second)
         .handover_for(30 * second / 1000)
         .outage_limit(3 * second)
+        .wait_limit(40 * second)
         .hold_at_least(second / 2);
     let twin = blocking::Builder::from(builder.clone());
     let asynchronous = builder.connect(server.url()).await.unwrap();
@@ -415,6 +416,7 @@ async fn builder_defaults_apply_unless_a_lock_overrides_them() {
             "max_hold: 70s",
             "handover_for: 30ms",
             "outage_limit: 3s",
+            "wait_limit: 40s",
             "hold_at_least: 500ms",
         ] {
             assert!(shown.contains(option), "{option}: {shown}");

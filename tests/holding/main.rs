@@ -42,6 +42,7 @@ mod redis_py;
 mod release_and_drop;
 mod restarts;
 mod server_faults;
+mod setters;
 mod slow_links;
 mod stalls;
 mod stopped_jobs;

@@ -129,12 +129,15 @@ async fn locking_works_with_a_trusted_server() {
 #[test]
 fn the_blocking_api_works_over_tls() {
     let authority = Authority::new();
-    let server = server!(Tls::new(&authority, authority.server()));
-    let builder = blocking::Locker::builder().command_timeout(DEADLINE);
-    let builder = builder.root_certificates(authority.root());
+    let server = server!(Tls::new(&authority, authority.server()).with_client_auth());
+    let client = authority.client();
+    let builder = blocking::Locker::builder()
+        .command_timeout(DEADLINE)
+        .root_certificates(authority.root())
+        .client_certificate(client.certificate_pem(), client.key_pem());
     let locker = builder
         .connect(server.tls_url())
-        .expect("the server's certificate should be trusted");
+        .expect("both certificates should be trusted");
     let guard = locker.mutex(unique_key()).lock().unwrap();
     assert_eq!(server.get(guard.key()).as_deref(), Some(guard.value()));
     drop(guard);
