@@ -22,6 +22,8 @@ const URL: &str = "REDLEASE_TEST_URL";
 const OTHER_URL: &str = "REDLEASE_TEST_OTHER_URL";
 const SCENARIO: &str = "REDLEASE_TEST_PART";
 const SHORT_TTL: Duration = Duration::from_secs(2);
+/// Longer than the default, so that a test can tell whether the setting is ignored.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Slow enough that a process that does not wait exits before its release gets through.
 const SLOW: Mode = Mode::Delay(Duration::from_millis(50));
 /// How long before its key expires a lease with the default TTL ends.
@@ -177,7 +179,13 @@ fn all_lockers_share_one_exit_wait_and_warn_about_unconfirmed_releases() {
     let link = Proxy::in_front_of(server.port);
     let process = Process::start(&link, "many lockers, awaiting warnings");
     link.hold();
+    let began = Instant::now();
     let printed = process.finish();
+    let waited = began.elapsed();
+    assert!(
+        waited >= FLUSH_TIMEOUT,
+        "the exit should wait for flush_timeout, but took {waited:?}"
+    );
     assert_eq!(
         printed.matches("release_unconfirmed").count(),
         20,
@@ -342,7 +350,7 @@ fn child() {
     let builder = Locker::builder().ttl(DAY).command_timeout(4 * DEADLINE);
     let builder = builder.flush_timeout(4 * DEADLINE);
     let connect = |builder: &Builder| builder.clone().connect(&url).unwrap();
-    let impatient = builder.clone().flush_timeout(Duration::from_secs(2));
+    let impatient = builder.clone().flush_timeout(FLUSH_TIMEOUT);
     match &*scenario {
         "lost" | "lost, stalled subscriber" => {
             exit_after_a_loss(&connect(&builder), &connect(&builder));
