@@ -9,6 +9,7 @@ pub mod load;
 pub mod logs;
 pub mod lua;
 pub mod rules;
+pub mod settings;
 pub mod short_waits;
 pub mod stores;
 pub mod waiters;

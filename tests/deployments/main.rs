@@ -23,5 +23,6 @@ mod quorum;
 mod replicas;
 mod restart_grace;
 mod sentinel;
+mod settings;
 mod slow_replies;
 mod tls;

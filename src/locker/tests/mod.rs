@@ -1,5 +1,6 @@
 //! Tests whole lockers on paused time.
 
+mod command_timeout;
 #[expect(dead_code, unreachable_pub, reason = "shared with the test programs")]
 #[path = "../../../tests/common/load.rs"]
 mod load;

@@ -124,6 +124,16 @@ async fn a_prompt_lookup_does_not_extend_the_time_for_connecting() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_long_command_timeout_extends_the_time_for_connecting() {
+    for url in URLS {
+        let server = FrozenServer::start();
+        let builder = server.resolved_after(SECOND / 10);
+        let connecting = builder.command_timeout(23 * SECOND).connect(url);
+        assert_eq!(failure(connecting).await, (23, false), "{url}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_prompt_lookup_is_not_repeated_and_an_ip_address_needs_none() {
     let server = FrozenServer::start();
     let (builder, lookups) = with_answers(vec![(SECOND / 10, server.address())]);

@@ -7,6 +7,7 @@ mod patterns;
 mod paused_time;
 mod processes;
 mod progress;
+mod settings;
 mod shared;
 mod wait_limit;
 
