@@ -1,6 +1,7 @@
 //! Rules that hold for every script, checked for every kind of lock in many states.
 
 mod calls;
+mod coverage;
 mod harness;
 mod rules;
 mod states;
