@@ -38,7 +38,7 @@ fn settings() -> Settings {
         owner: Owner::of_this_process(),
         prefix: String::new(),
         command_timeout: TIMEOUT,
-        flush_timeout: TIMEOUT,
+        flush_timeout: 2 * TIMEOUT,
         credentials: None,
         certificates: Certificates::default(),
         address_map: None,

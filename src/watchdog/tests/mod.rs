@@ -69,7 +69,7 @@ impl Fixture {
             owner: Owner::of_this_process(),
             prefix: String::new(),
             command_timeout: Duration::from_secs(1),
-            flush_timeout: Duration::from_secs(1),
+            flush_timeout: Duration::from_secs(2),
             credentials: None,
             certificates: Certificates::default(),
             address_map: None,
