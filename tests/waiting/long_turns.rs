@@ -1,5 +1,7 @@
 //! Turns that have more holders than their grant has fencing tokens, and so have to request more.
 
+#![expect(clippy::future_not_send, reason = "the tests never spawn them")]
+
 use std::cell::Cell;
 use std::time::Duration;
 
