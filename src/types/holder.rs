@@ -49,8 +49,8 @@ pub struct Holder {
     /// [`fencing_counter_ttl`](crate::Builder::fencing_counter_ttl), or the holder may have another
     /// value for that setting or a clock that is ahead.
     ///
-    /// The time is reset when a lease is transferred or adopted, and at the start of each [handover
-    /// window](crate::Lock::handover_for). It can vary slightly between calls, so compare the
+    /// The time is reset when a lease is transferred or adopted, and by some
+    /// [handovers](crate::Lock::handover_for). It can vary slightly between calls, so compare the
     /// [`value`](Self::value) to recognize a holder. A handover within a locker keeps that value.
     pub since: Option<SystemTime>,
 }

@@ -26,7 +26,8 @@ impl SingleKeyLock {
         let (core, table) = (&self.core, &self.core.table);
         let timeout = core.settings.command_timeout;
         let sent = core.clock.now();
-        // The store then grants exactly these tokens, even if its counter is ahead of our clock.
+        // Redis then normally grants exactly these tokens, even if its counter is ahead of our clock,
+        // so they can be given back without a reply.
         let fences = Fences::floor(request.fences).after(self.held.lease.fence());
         let reply = core
             .backend
