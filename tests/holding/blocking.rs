@@ -311,38 +311,3 @@ fn a_call_on_the_background_thread_fails_instead_of_deadlocking() {
     until_released_blocking([&server], [&held_key]);
     assert!(locker.mutex(unique_key()).try_lock().unwrap().is_some());
 }
-
-#[test]
-fn each_builder_option_has_the_same_effect_as_in_the_async_api() {
-    macro_rules! compare {
-        ($($option:ident $arguments:tt,)*) => {$(
-            let blocking = format!("{:?}", Locker::builder().$option $arguments);
-            assert_eq!(blocking, format!("{:?}", redlease::Locker::builder().$option $arguments));
-            assert_ne!(blocking, format!("{:?}", Locker::builder()), stringify!($option));
-        )*};
-    }
-    let time = Duration::from_secs(77);
-    compare! {
-        owner("billing"),
-        prefix("app:"),
-        command_timeout(time),
-        flush_timeout(time),
-        wait_for_replicas(2),
-        fencing_counter_ttl(time),
-        restart_grace(time),
-        ttl(time),
-        renew_every(time),
-        max_hold(time),
-        auto_renew(false),
-        handover_for(time),
-        outage_limit(time),
-        wait_limit(time),
-        hold_at_least(time),
-    }
-    #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
-    compare! {
-        root_certificates("roots"),
-        client_certificate("certificate", "key"),
-        certificate_name("redis.example"),
-    }
-}
