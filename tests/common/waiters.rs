@@ -114,7 +114,7 @@ pub async fn assert_leaves_queue(lock: &Lock, wait_and_give_up: impl AsyncFn()) 
 }
 
 /// Waits until the queue stays empty, and returns when it was first seen to be empty.
-async fn until_none_waits(lock: &Lock) -> Instant {
+pub async fn until_none_waits(lock: &Lock) -> Instant {
     // A quorum also reports no waiters whenever the server with the queue is the last to reply.
     let mut empty_in_a_row = Vec::new();
     while empty_in_a_row.len() < 20 {

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use redlease::{Lock, Locker};
-use testkit::{Proxy, Server, eventually, until_released};
+use testkit::{DEADLINE, Proxy, Server, eventually, until_released};
 
-use crate::common::waiters::{connect, until_one_waits};
+use crate::common::waiters::{connect, until_none_waits, until_one_waits, within};
 use crate::common::watching::DAY;
 
 const STALLS: usize = 5;
@@ -62,6 +62,12 @@ async fn survive_stalls(
     };
 
     // The standby has given up. Its latest heartbeat must still be undone when it finally runs (P10).
+    within(
+        DEADLINE,
+        "the standby leaves the queue",
+        until_none_waits(&leader),
+    )
+    .await;
     guard.unlock().await.unwrap();
     until_released([server], ["k"]).await;
     let scripts = server.calls("evalsha");
