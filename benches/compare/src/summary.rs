@@ -126,7 +126,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
          ## Method\n\n\
          Measured on {}; {}.\n\n\
          The libraries take turns within each round. The range shows the lowest and highest ratio in any \
-         round, and \"even\" means that the ratio of the medians is between 0.9 and 1.1. \
+         round, and \"even\" means that the ratio of the medians is between 0.9 and 1.1 before rounding. \
          `benches/compare/README.md` in the repository has the full results and describes the method. To \
          repeat the measurements, run:\n\n\
          ```sh\n{}\n```\n\n\
