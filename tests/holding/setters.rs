@@ -106,6 +106,14 @@ fn builder_setters() -> BTreeSet<&'static str> {
 }
 
 #[test]
+fn both_builders_have_the_same_defaults() {
+    assert_eq!(
+        format!("{:?}", blocking::Locker::builder()),
+        format!("{:?}", Locker::builder())
+    );
+}
+
+#[test]
 fn each_setter_of_a_builder_changes_only_its_own_setting() {
     let tested = assert_builder_setters!(Locker::builder()).into_iter();
     assert_builder_setters!(blocking::Locker::builder());
