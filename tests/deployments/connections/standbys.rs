@@ -41,27 +41,29 @@ async fn survive_stalls(
     let standby = builder.connect(proxy.url()).await.unwrap();
 
     let heartbeat = || server.command::<Vec<String>>(&["HVALS", "{k}:lock-waiters"]);
+    let stall_until_reconnected = async || {
+        let opened = stall(&proxy);
+        eventually("the standby reconnects", || proxy.accepted() > opened).await;
+        let before = heartbeat();
+        eventually("it sends a heartbeat", || heartbeat() != before).await;
+        opened
+    };
     let stalls = async {
         until_one_waits(&leader).await;
         for _ in 0..STALLS {
-            let opened = stall(&proxy);
-            eventually("the standby reconnects", || proxy.accepted() > opened).await;
-            let before = heartbeat();
-            eventually("it sends a heartbeat", || heartbeat() != before).await;
-            resume(&proxy, opened);
+            resume(&proxy, stall_until_reconnected().await);
         }
         let is_bounded = || connections(server) <= MAX_CONNECTIONS && proxy.waiting() == 0;
         eventually("the standby closes its oldest connections", is_bounded).await;
-        let opened = stall(&proxy);
-        eventually("a heartbeat is held back", || proxy.waiting() > 0).await;
-        opened
+        stall_until_reconnected().await
     };
     let opened = tokio::select! {
         () = stand_by(kind(&standby, "k")) => panic!("P1: the leader still has the lock"),
         opened = stalls => opened,
     };
 
-    // The standby has given up. Its latest heartbeat must still be undone when it finally runs (P10).
+    // The standby has given up. The heartbeat on the connection that stalled last must still be undone
+    // when it finally runs (P10).
     within(
         DEADLINE,
         "the standby leaves the queue",
