@@ -73,8 +73,12 @@ async fn survive_stalls(
     guard.unlock().await.unwrap();
     until_released([server], ["k"]).await;
     let scripts = server.calls("evalsha");
+    // The releases on the older connections go first, or they could undo the heartbeat by chance.
+    resume(&proxy, opened - 1);
+    eventually("the older releases are sent", || proxy.waiting() <= 1).await;
     resume(&proxy, opened);
-    eventually("the heartbeat runs", || server.calls("evalsha") > scripts).await;
+    let has_run = || proxy.waiting() == 0 && server.calls("evalsha") > scripts;
+    eventually("the heartbeat runs", has_run).await;
     until_released([server], ["k"]).await;
 }
 
