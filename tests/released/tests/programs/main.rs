@@ -1,6 +1,6 @@
 //! Checks that code written for earlier releases of redlease still compiles. Nothing here is run.
 //!
-//! `api.rs` covers the API of 0.3.14, which includes the API of all earlier releases.
+//! `api.rs` covers the API of 0.3.15, which includes the API of all earlier releases.
 //! `CONTRIBUTING.md` explains how to regenerate it for a new release.
 
 #![allow(
