@@ -108,9 +108,13 @@ async fn a_colon_is_not_suggested_where_it_would_not_help() {
 /// Valkey 8 and later word this error differently from Redis.
 #[tokio::test]
 async fn p10_valkeys_unknown_command_error_is_recognized_on_connecting() {
+    const VALKEYS_WORDS: &str = "Unknown command called";
     let server = Server::with(&["--rename-command", "ZPOPMIN", ""]);
     let proxy = Proxy::in_front_of(server.port);
-    proxy.rewrite_replies("Unknown Redis command called", "Unknown command called");
+    let own_error = server.query::<()>(&["EVAL", "redis.call('ZPOPMIN', 'k')", "0"]);
+    if !own_error.unwrap_err().to_string().contains(VALKEYS_WORDS) {
+        proxy.rewrite_replies("Unknown Redis command called", VALKEYS_WORDS);
+    }
     let error = Locker::connect(proxy.url())
         .await
         .expect_err("connecting should fail on a server without ZPOPMIN");

@@ -11,11 +11,7 @@ fn active_replica(server: &Server) -> Proxy {
     let proxy = Proxy::in_front_of(server.port);
     let info = "# Replication\r\nrole:active-replica\r\nslave_read_only:0\r\n";
     proxy.replace("INFO", &["ECHO", info]);
-    // A replacement cannot be longer than the original, so it also takes the place of `modules`.
-    proxy.rewrite_replies(
-        "$6\r\nmaster\r\n$7\r\nmodules\r\n*0\r\n",
-        "$14\r\nactive-replica\r\n+ab\r\n_\r\n",
-    );
+    proxy.rewrite_replies("$6\r\nmaster\r\n", "$14\r\nactive-replica\r\n");
     proxy
 }
 

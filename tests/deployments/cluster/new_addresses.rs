@@ -91,7 +91,7 @@ struct Moved {
     proxies: Vec<Proxy>,
     /// The ports of the nodes that the locker has connected to by host name.
     reached_by_name: Arc<Mutex<HashSet<u16>>>,
-    _unused_addresses: Vec<Proxy>,
+    unused_addresses: Vec<Proxy>,
 }
 
 impl Moved {
@@ -106,10 +106,11 @@ impl Moved {
         for &(node, heir) in heirs {
             old_ports[node] = cluster.nodes[heir].port;
         }
-        for ((proxy, new), old) in proxies.iter().zip(ports()).zip(old_ports) {
-            // Include the host, because a slot number can be equal to the port.
-            let [new, old] = [new, old].map(|port| format!("127.0.0.1\r\n:{port}\r"));
-            proxy.rewrite_replies(&new, &old);
+        for ((proxy, node), old) in proxies.iter().zip(&cluster.nodes).zip(old_ports) {
+            // A locker does not ask replicas for the slot map.
+            if node.is_master() {
+                report_old_port(proxy, node, old);
+            }
             proxy.set_filter(|words| {
                 let is_rejected = words.iter().any(|word| word.ends_with(REJECTED));
                 is_rejected.then(|| "CLUSTERDOWN The cluster is down".to_owned())
@@ -129,7 +130,7 @@ impl Moved {
             cluster,
             proxies,
             reached_by_name,
-            _unused_addresses: unused,
+            unused_addresses: unused,
         }
     }
 
@@ -169,6 +170,12 @@ impl Moved {
     fn thaw_map(&self, node: usize) {
         self.proxies[node].unblock_command("CLUSTER");
     }
+}
+
+fn report_old_port(proxy: &Proxy, node: &Server, old: u16) {
+    // Include the host, because a slot number can be equal to the port.
+    let [new, old] = [node.port, old].map(|port| format!("127.0.0.1\r\n:{port}\r"));
+    proxy.rewrite_replies(&new, &old);
 }
 
 fn lua_literal(value: &Value) -> String {
@@ -219,6 +226,8 @@ async fn p13_a_manual_failover_is_followed_although_the_only_other_map_is_stale(
     moved.assert_settles_on(&[0, 1]).await;
     let held = moved.locker.mutex(cluster.key_at(0)).lock().await.unwrap();
     let replica = cluster.replicas_of(0)[0];
+    let old = moved.unused_addresses[replica].port();
+    report_old_port(&moved.proxies[replica], &cluster.nodes[replica], old);
     moved.freeze_map(1);
     cluster.failover(replica).await;
     let has_followed = || moved.proxies[replica].accepted() > 0;

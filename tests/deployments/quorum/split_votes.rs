@@ -41,9 +41,7 @@ impl Host {
     /// Makes the timestamp in `value` appear to be in the future, as it would if this host's clock
     /// were behind.
     fn set_clock_before(&self, value: &str) {
-        for link in &self.links {
-            link.rewrite_replies(&value[..8], "ffffffff");
-        }
+        Proxy::rewrite_replies_of(&self.links, &value[..8], "ffffffff");
     }
 }
 

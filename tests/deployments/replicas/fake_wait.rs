@@ -95,6 +95,10 @@ async fn p14_a_connection_is_not_used_if_the_check_for_a_fake_wait_times_out() {
     proxy.set_filter(|words| {
         (words[0] == "WAIT" && words[1].len() == 1).then(|| format!("0000{}", words[1]))
     });
+    // The locker should never get that far, so check here that the fake works.
+    let mut client = redis::Client::open(proxy.url()).unwrap();
+    let faked = redis::cmd("WAIT").arg(1).arg(0).query::<u64>(&mut client);
+    assert_eq!(faked.unwrap(), 1);
     let builder = builder().command_timeout(Duration::from_secs(5));
     let locker = builder.connect_lazily(proxy.url()).unwrap();
     let lock = locker.mutex("k").outage_limit(Duration::from_secs(10));

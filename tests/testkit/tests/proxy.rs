@@ -1,9 +1,9 @@
-//! The proxy's rules take effect immediately.
+//! The proxy's rules take effect immediately, and a rewrite cannot go unused.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 
-use testkit::{DEADLINE, Mode, Proxy, rounds};
+use testkit::{DEADLINE, Mode, Proxy, Server, rounds};
 
 const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 
@@ -43,4 +43,15 @@ fn no_request_passes_after_a_rule_against_it_was_set() {
             );
         }
     }
+}
+
+#[test]
+#[should_panic = "no reply contained that"]
+fn a_rewrite_that_matches_no_reply_fails_the_test() {
+    let server = Server::start();
+    let proxy = Proxy::in_front_of(server.port);
+    proxy.rewrite_replies("+PANG", "+PUNG");
+    let mut client = TcpStream::connect(proxy.server()).unwrap();
+    client.write_all(PING).unwrap();
+    client.read_exact(&mut [0; "+PONG".len()]).unwrap();
 }

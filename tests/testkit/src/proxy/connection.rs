@@ -257,12 +257,9 @@ impl Connection {
     }
 
     fn rewrite_reply(&self, reply: Vec<u8>) -> Vec<u8> {
-        match (
-            &self.state.rules.borrow().reply_rewrite,
-            std::str::from_utf8(&reply),
-        ) {
-            (Some((words, others)), Ok(text)) => text.replace(words, others).into_bytes(),
-            _ => reply,
+        match &self.state.rules.borrow().reply_rewrite {
+            Some(rewrite) => rewrite.apply(reply),
+            None => reply,
         }
     }
 

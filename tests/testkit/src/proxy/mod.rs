@@ -6,9 +6,12 @@
 
 mod connection;
 mod resp;
+mod rewrite;
 mod sharding;
 
 use std::collections::{HashMap, HashSet};
+use std::mem;
+use std::slice;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
@@ -18,6 +21,7 @@ use tokio::sync::watch;
 
 use crate::launch::Port;
 use connection::accept;
+use rewrite::Rewrite;
 pub use sharding::ShardingProxy;
 
 /// What the proxy does with the traffic in one direction.
@@ -81,8 +85,7 @@ struct Rules {
     replaced: HashMap<String, Vec<u8>>,
     /// Decides from a request's arguments whether to reply with an error instead of forwarding it.
     filter: Option<RequestFilter>,
-    /// Text to find in the server's replies, and its replacement.
-    reply_rewrite: Option<(String, String)>,
+    reply_rewrite: Option<Arc<Rewrite>>,
     /// Connections whose requests are held.
     held: HashSet<usize>,
     /// The next connection to send these bytes goes silent after sending them.
@@ -249,16 +252,20 @@ impl Proxy {
         self.change(|rules| rules.filter = Some(filter));
     }
 
-    /// Replaces `words` with `others` in replies from now on. The replacement must not be longer.
+    /// Replaces `words` with `others` in replies from now on. Inside a bulk string, the replacement
+    /// must not be longer.
+    ///
+    /// Panics when the proxy is dropped or gets another rewrite, unless a reply has matched.
     pub fn rewrite_replies(&self, words: &str, others: &str) {
-        // Pad to the same length, because the surrounding RESP encodes the length of the text.
-        let others = format!("{others:width$}", width = words.len());
-        assert_eq!(
-            others.len(),
-            words.len(),
-            "the replacement {others:?} must not be longer than the original"
-        );
-        self.change(|rules| rules.reply_rewrite = Some((words.to_owned(), others)));
+        Self::rewrite_replies_of(slice::from_ref(self), words, others);
+    }
+
+    /// Like [`Self::rewrite_replies`], but a match on one of the proxies is enough.
+    pub fn rewrite_replies_of(proxies: &[Self], words: &str, others: &str) {
+        let rewrite = Arc::new(Rewrite::new(words, others));
+        for proxy in proxies {
+            proxy.set_rewrite(Some(Arc::clone(&rewrite)));
+        }
     }
 
     /// Lets `command` reach the server again.
@@ -323,6 +330,11 @@ impl Proxy {
         refused.iter().filter(|it| it.contains(words)).count()
     }
 
+    /// Drops the previous rewrite on the caller's thread, so that its panic fails the test.
+    fn set_rewrite(&self, mut rewrite: Option<Arc<Rewrite>>) {
+        self.change(|rules| mem::swap(&mut rules.reply_rewrite, &mut rewrite));
+    }
+
     fn change(&self, change: impl FnOnce(&mut Rules)) {
         self.state.rules.send_modify(change);
     }
@@ -331,5 +343,6 @@ impl Proxy {
 impl Drop for Proxy {
     fn drop(&mut self) {
         self.change(|rules| rules.is_closed = true);
+        self.set_rewrite(None);
     }
 }
