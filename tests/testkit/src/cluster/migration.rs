@@ -4,9 +4,10 @@ use std::fs::File;
 use std::process::{Command, Stdio};
 
 use crate::cluster::Cluster;
+use crate::cluster::view::view;
 use crate::programs::cli_program;
 use crate::server::Server;
-use crate::wait::eventually;
+use crate::wait::{eventually, eventually_blocking};
 
 /// The number of keys that one command moves.
 const BATCH: &str = "100";
@@ -24,11 +25,24 @@ pub struct Move<'a> {
 
 impl Cluster {
     /// Prepares to move a slot to another master, without starting the migration.
+    ///
+    /// This first waits for that master to learn the outcome of earlier moves. Otherwise, it could
+    /// claim the slot with too low an epoch. A late message from the old master would then make it
+    /// give the slot back and delete its keys, and the two would redirect to each other forever.
     pub fn move_slot(&self, slot: u16, to: usize) -> Move<'_> {
+        let from = self.master_of_slot(slot);
+        let owner_according_to = |node: usize| {
+            let mut lines = view(&self.nodes[node]).into_iter();
+            let owner = lines.find(|line| line.has(slot));
+            owner.map(|line| (line.id, line.epoch))
+        };
+        eventually_blocking("both masters agree on the slot's owner and epoch", || {
+            owner_according_to(to) == owner_according_to(from)
+        });
         Move {
             cluster: self,
             slot,
-            from: self.master_of_slot(slot),
+            from,
             to,
         }
     }
