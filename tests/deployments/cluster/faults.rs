@@ -468,9 +468,13 @@ async fn p13_replies_out_of_sync_reach_no_caller() {
         })
         .await;
         let owner: String = to.command(&["CLUSTER", "MYID"]);
-        for node in [to, from] {
-            node.command::<()>(&["CLUSTER", "SETSLOT", &last.to_string(), "NODE", &owner]);
-        }
+        // Let the old master find out from the new one. Valkey treats `SETSLOT` as a write, which
+        // would wait for the end of the pause.
+        to.command::<()>(&["CLUSTER", "SETSLOT", &last.to_string(), "NODE", &owner]);
+        eventually("the old master has given up the slot", || {
+            !cluster.slots_of(0).contains(&last)
+        })
+        .await;
         from.command::<()>(&["CLIENT", "UNPAUSE"]);
     };
     tokio::join!(renewals, setting);
