@@ -169,9 +169,10 @@ async fn p11_a_crowd_with_the_documented_permissions_survives_losing_the_scripts
     until_queued(&server, KEY, CROWD).await;
     drop(held);
     all_done(crowd).await;
-    // Before Redis 7, optional commands of the handshake are denied.
+    // These commands of the handshake are optional. Servers before Redis 7 name no subcommand.
+    let optional = ["client|setinfo", "client", "hello"];
     let mut denied = refused(&server);
-    denied.retain(|(_, name)| name != "client" && name != "hello");
+    denied.retain(|(_, name)| !optional.contains(&name.as_str()));
     assert_eq!(denied, []);
 }
 
