@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlease::{Error, Lock, LostReason};
-use testkit::{DEADLINE, unique_key};
+use testkit::{DEADLINE, eventually_blocking, unique_key};
 use tokio::time::sleep;
 
 use crate::common::stores::Backend;
@@ -60,7 +60,13 @@ pub async fn p7_nothing_shortens_an_extended_lease(b: Backend) {
     guard.renew().await.unwrap();
     guard.extend(HOUR).await.unwrap();
     assert!(guard.remaining() > century / 100 * 98);
-    assert!(stored_ttl(&lock).await > century - HOUR);
+    let is_extended = async {
+        while stored_ttl(&lock).await <= century - HOUR {
+            assert!(b.is_quorum, "the key should have the extended TTL");
+            sleep(Duration::from_millis(2)).await;
+        }
+    };
+    within(DEADLINE, "a majority reports the extension", is_extended).await;
 }
 
 pub async fn the_next_local_holder_does_not_inherit_an_extension(b: Backend) {
@@ -101,7 +107,14 @@ pub async fn a_blocking_guard_is_extended(b: Backend) {
         let guard = lock.lock().unwrap();
         guard.extend(HOUR).unwrap();
         assert!(guard.remaining() > HOUR / 2);
-        assert!(lock.holder().unwrap().unwrap().ttl.unwrap() > HOUR / 2);
+        eventually_blocking("a majority reports the extension", || {
+            let is_extended = lock.holder().unwrap().unwrap().ttl.unwrap() > HOUR / 2;
+            assert!(
+                is_extended || b.is_quorum,
+                "the key should have the extended TTL"
+            );
+            is_extended
+        });
     })
     .await;
 }

@@ -63,10 +63,12 @@ async fn the_holder_after_force_release_is_repaired() {
     let servers = Servers::start(3);
     let locker = lenient_builder().quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key()).ttl(TTL);
-    let forced = lock.lock().await.unwrap();
-    until_everywhere(&servers, &forced).await;
+    // A guard would release its keys when it is lost. We could then not tell when the forced release
+    // has reached the last server, where it would otherwise hit the next holder.
+    for server in &servers.0 {
+        let () = server.command(&["SET", lock.key(), "forced"]);
+    }
     assert!(lock.force_release().await.unwrap());
-    drop(forced);
     until_released(&servers.0, [lock.key()]).await;
     // Prevent the next holder from writing anything on this server.
     let () = servers.0[0].command(&["SET", lock.key(), "another"]);
