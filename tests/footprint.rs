@@ -331,12 +331,26 @@ fn dropping_a_guard_stays_within_its_allocation_budget() {
     );
 }
 
+/// A cycle does not wait for the slowest server. Once that server has fallen behind, its requests are
+/// batched, which takes about 20 more allocations. We therefore let it catch up between cycles, and
+/// use the median, because it can also fall behind within one.
 #[test]
 fn a_quorum_cycle_stays_within_its_allocation_budget() {
     let servers = Servers::start(3);
+    let mut clients: Vec<_> = servers.0.iter().map(Server::client).collect();
     let runtime = runtime();
     let locker = runtime.block_on(Locker::quorum(servers.urls())).unwrap();
-    let count = allocations_of_a_cycle(&runtime, &locker.mutex(unique_key()));
+    let lock = locker.mutex(unique_key());
+    runtime.block_on(warm_up(&lock));
+    let measure = |_| {
+        for client in &mut clients {
+            redis::cmd("PING").exec(client).unwrap();
+        }
+        allocation_counter::measure(|| runtime.block_on(cycle(&lock))).count_total
+    };
+    let mut counts: Vec<_> = (0..100).map(measure).collect();
+    counts.sort_unstable();
+    let count = counts[counts.len() / 2];
     assert!(count <= 90, "expected at most 90 allocations, got {count}");
 }
 
