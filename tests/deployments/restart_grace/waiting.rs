@@ -7,6 +7,7 @@ use testkit::*;
 use tokio::time::sleep;
 
 use super::*;
+use crate::common::rules::{refused, url_of_ann};
 use crate::common::waiters::*;
 
 #[tokio::test]
@@ -28,14 +29,17 @@ async fn p15_a_thousand_waiters_outlast_a_grace_period_longer_than_their_outage_
 async fn p15_waiters_send_no_requests_and_fail_when_the_locker_closes() {
     let server = Server::start();
     let builder = with_grace(DAY).outage_limit(SHORT / 2);
-    let locker = builder.connect(server.url()).await.unwrap();
-    let requests = || scripts(&server) + server.calls("ping");
-    let before = requests();
+    server.add_user("ann", &["~*", "&*", "+@all"]);
+    let locker = builder.connect(url_of_ann(&server)).await.unwrap();
+    // The server's statistics would also count a client in another test process that knew an
+    // earlier server on this port. Its log of denied commands only shows this locker.
+    server.set_user("ann", &["-eval", "-evalsha", "-ping"]);
     let locks = each_kind(&locker).into_iter().cycle().take(10);
     let waiters = locks.map(|lock| tokio::spawn(async move { lock.lock().await }));
     let waiters: Vec<_> = waiters.collect();
     sleep(SHORT + MOMENT).await;
-    assert_eq!(requests(), before);
+    assert_eq!(refused(&server), []);
+    server.set_user("ann", &["+@all"]);
     locker.close(DEADLINE).await.unwrap();
     for waiter in waiters {
         let outcome = done(waiter).await;
