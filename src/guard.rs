@@ -11,12 +11,15 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use redis::aio::ConnectionLike;
 use redis::{Cmd, FromRedisValue, Pipeline, RedisFuture, Value};
+use tokio::task::coop::consume_budget;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Cause, Error, Lost, LostReason};
 use crate::lease::Lease;
 use crate::lease::text::LeaseText;
 use crate::types::options::clamp_timeout;
+use crate::util::coop::budgeted;
+use crate::util::precompiled::Precompiled;
 use crate::watchdog::{CoreHandle, GuardLifetime, OwnedLock};
 
 /// An RAII guard for a held lock. The lock is released when the guard is dropped.
@@ -420,7 +423,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn renew(&self) -> Result<(), Error> {
-        self.lock.renew().await
+        budgeted(self.lock.renew()).await
     }
 
     /// Extends the lease so that it lasts for at least `time` from now, even if that is longer than
@@ -475,7 +478,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn extend(&self, time: Duration) -> Result<(), Error> {
-        self.lock.extend(time).await
+        budgeted(self.lock.extend(time)).await
     }
 
     /// Atomically downgrades a write lock to a read lock, and resets the lease to its full TTL.
@@ -517,7 +520,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn downgrade(&self) -> Result<(), Error> {
-        self.lock.downgrade().await
+        budgeted(self.lock.downgrade()).await
     }
 
     /// Runs a future until it completes or the lease is lost, whichever happens first.
@@ -562,6 +565,7 @@ impl LockGuard {
         if let Some(output) = lease.run_job(pin!(future), lease.token()).await {
             return Ok(output);
         }
+        consume_budget().await;
         self.ensure_held()?;
         unreachable!("the token is only cancelled when the lease is lost")
     }
@@ -615,12 +619,19 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn unlock(self) -> Result<(), Error> {
-        self.handle.check_process(Some(self.lock.name()))?;
-        // If the lease is already lost, there is no point in making the caller wait for the
-        // release. Returning early drops the guard, which leaves the release to the watchdog.
-        self.ensure_held()?;
-        self.fire_end();
-        self.lock.release().await
+        self.unlock_precompiled().await
+    }
+
+    #[inline(never)]
+    fn unlock_precompiled(self) -> impl Future<Output = Result<(), Error>> + Send {
+        Precompiled::new(budgeted(async move {
+            self.handle.check_process(Some(self.lock.name()))?;
+            // If the lease is already lost, there is no point in making the caller wait for the
+            // release. Returning early drops the guard, which leaves the release to the watchdog.
+            self.ensure_held()?;
+            self.fire_end();
+            self.lock.release().await
+        }))
     }
 
     /// Consumes the guard without releasing the lock, and returns a string that another process can
@@ -694,7 +705,7 @@ impl LockGuard {
     /// ```
     pub async fn into_lease(self) -> Result<String, Error> {
         self.fire_end();
-        let claim = self.lock.transfer().await?;
+        let claim = budgeted(self.lock.transfer()).await?;
         let lease = LeaseText {
             key: claim.key.name().to_string(),
             value: claim.value.to_string(),
@@ -869,7 +880,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
-        let replies = self.lock.commit(pipeline).await?;
+        let replies = budgeted(self.lock.commit(pipeline)).await?;
         convert_replies(self.lock.name(), pipeline, replies)
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use redis::{FromRedisValue, Pipeline};
 use tokio::sync::watch;
+use tokio::task::coop::{consume_budget, cooperative};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -24,6 +25,7 @@ use crate::telemetry::events::{Span, emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
+use crate::util::coop::budgeted;
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
 use crate::watchdog::{ExitWaitGuard, is_exiting};
@@ -354,6 +356,10 @@ impl Campaign {
     ///
     /// A Redis outage does not cause an error. It is only logged with `tracing`.
     pub async fn elected(&self) -> Result<Term, Error> {
+        cooperative(self.next_term()).await
+    }
+
+    async fn next_term(&self) -> Result<Term, Error> {
         self.lock.handle.check_process(Some(self.lock.key.name()))?;
         self.status.resume();
         let mut status = self.status.0.subscribe();
@@ -434,7 +440,11 @@ impl Campaign {
     ///
     /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
     /// enabled.
-    pub async fn resign(mut self) -> Result<(), Error> {
+    pub async fn resign(self) -> Result<(), Error> {
+        budgeted(self.stop_and_unlock()).await
+    }
+
+    async fn stop_and_unlock(mut self) -> Result<(), Error> {
         self.lock.handle.check_process(Some(self.lock.key.name()))?;
         let Some(guard) = self.stop() else {
             return Ok(());
@@ -600,7 +610,11 @@ impl Term {
     /// # Ok(()) }
     /// ```
     pub async fn run_until_ended<F: Future>(&self, future: F) -> Option<F::Output> {
-        self.lease.run_job(pin!(future), self.ended()).await
+        let output = self.lease.run_job(pin!(future), self.ended()).await;
+        if output.is_none() {
+            consume_budget().await;
+        }
+        output
     }
 
     /// Checks with Redis that this term is still valid, and resets its lease to the full TTL. See
@@ -623,8 +637,11 @@ impl Term {
     /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
     /// enabled.
     pub async fn renew(&self) -> Result<(), Error> {
-        let outcome = self.with_guard(|guard| guard.lock.renew())?.await;
-        self.with_guard(|_| outcome)?
+        budgeted(async {
+            let outcome = self.with_guard(|guard| guard.lock.renew())?.await;
+            self.with_guard(|_| outcome)?
+        })
+        .await
     }
 
     /// Runs a Redis pipeline, but only if this term still holds the lock. See [`LockGuard::commit`]
@@ -647,8 +664,8 @@ impl Term {
     /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
     /// enabled.
     pub async fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
-        let commit = self.with_guard(|guard| guard.lock.commit(pipeline))?;
-        convert_replies(self.lease.key().name(), pipeline, commit.await?)
+        let commit = async { self.with_guard(|guard| guard.lock.commit(pipeline))?.await };
+        convert_replies(self.lease.key().name(), pipeline, budgeted(commit).await?)
     }
 
     /// Calls `begin` with this term's guard, unless the term has ended. `begin` must not block,

@@ -31,6 +31,7 @@ use crate::types::kind::Kind;
 use crate::types::options::{CheckedOptions, Options, clamp_timeout, default_renew_every};
 use crate::types::value::Owner;
 use crate::util::abbreviate::Abbreviated;
+use crate::util::coop::budgeted;
 use crate::util::fork::PerProcess;
 use crate::watchdog::{CoreHandle, OwnedLock};
 
@@ -401,7 +402,6 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     pub async fn holders(&self) -> Result<Holders, Error> {
-        self.checked_options()?;
         self.query_holders().await
     }
 
@@ -442,7 +442,6 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     pub async fn force_release(&self) -> Result<bool, Error> {
-        self.checked_options()?;
         self.force_release_keys().await
     }
 
@@ -479,8 +478,6 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     pub async fn force_release_owner(&self, owner: &str) -> Result<bool, Error> {
-        self.checked_options()?;
-        Owner::new(owner.to_owned()).check()?;
         self.force_release_keys_of(owner).await
     }
 
@@ -853,7 +850,8 @@ impl Lock {
 
     /// Fetches the holders and waiters of every key from the backend.
     fn query_holders(&self) -> BoxFuture<'_, Result<Holders, Error>> {
-        Box::pin(async move {
+        Box::pin(budgeted(async move {
+            self.checked_options()?;
             let timeout = self.handle.settings.command_timeout;
             let backend = &self.handle.backend;
             let keys = self.all_keys().iter();
@@ -865,25 +863,28 @@ impl Lock {
                 all.append(of_key);
             }
             Ok(all)
-        })
+        }))
     }
 
     /// Forcibly releases every key. Returns `true` if any of them had a holder.
     fn force_release_keys(&self) -> BoxFuture<'_, Result<bool, Error>> {
-        Box::pin(async move {
+        Box::pin(budgeted(async move {
+            self.checked_options()?;
             let keys = self.all_keys().iter();
             let requests = keys.map(|key| self.handle.force_release(key, self.kind));
             self.was_any_held(join_all(requests).await)
-        })
+        }))
     }
 
     /// Forcibly releases every key that `owner` holds. Returns `true` if there was any.
     fn force_release_keys_of<'a>(&'a self, owner: &'a str) -> BoxFuture<'a, Result<bool, Error>> {
-        Box::pin(async move {
+        Box::pin(budgeted(async move {
+            self.checked_options()?;
+            Owner::new(owner.to_owned()).check()?;
             let keys = self.all_keys().iter();
             let requests = keys.map(|key| self.handle.force_release_owner(key, self.kind, owner));
             self.was_any_held(join_all(requests).await)
-        })
+        }))
     }
 
     /// Combines the per-key replies to a forced release.

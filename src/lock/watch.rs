@@ -6,6 +6,7 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::time::Duration;
 
 use futures_util::future::select_all;
+use tokio::task::coop::cooperative;
 
 use crate::error::Error;
 use crate::lock::Lock;
@@ -127,6 +128,10 @@ impl Watch {
     /// [`Error::Closed`] if the locker has been closed. These errors are permanent, and every later
     /// call returns them immediately.
     pub async fn changed(&mut self) -> Result<Holders, Error> {
+        cooperative(self.next_change()).await
+    }
+
+    async fn next_change(&mut self) -> Result<Holders, Error> {
         let outage_limit = self.lock.checked_options()?.outage_limit;
         self.subscribe();
         loop {

@@ -122,7 +122,6 @@ pub async fn until_none_waits(lock: &Lock) -> Instant {
             0 => empty_in_a_row.push(Instant::now()),
             _ => {
                 empty_in_a_row.clear();
-                // The in-memory store never yields, so the waiter could not run without this.
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         }

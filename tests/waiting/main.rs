@@ -32,3 +32,4 @@ mod token_lead;
 mod try_after_drop;
 mod unpolled_waiters;
 mod watching;
+mod yielding;

@@ -1,0 +1,296 @@
+//! A loop of calls that return immediately lets other tasks run, as it does with tokio's own
+//! primitives.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use redlease::{Error, InMemory, Locker, blocking};
+use testkit::{DEADLINE, Server, eventually, eventually_blocking};
+use tokio::runtime::Builder;
+use tokio::task::{coop, yield_now};
+use tokio::time::sleep;
+
+use crate::common::waiters::*;
+
+/// Far more calls than tokio's budget allows in one poll.
+const MANY: usize = 1_000;
+
+tokio::task_local! {
+    static CALLS_IN_THIS_POLL: Cell<usize>;
+}
+
+/// Runs a future that calls [`count_call`].
+async fn counting_calls<F: Future>(future: F) -> F::Output {
+    let mut future = pin!(future);
+    poll_fn(|context| CALLS_IN_THIS_POLL.sync_scope(Cell::new(0), || future.as_mut().poll(context)))
+        .await
+}
+
+/// Makes a loop that never yields panic instead of hang.
+fn count_call(call: &str) {
+    let calls = CALLS_IN_THIS_POLL.with(|calls| calls.replace(calls.get() + 1));
+    assert!(calls < MANY, "a loop of `{call}` must let other tasks run");
+}
+
+/// Asserts that a loop of each of the calls yields.
+macro_rules! assert_loops_yield {
+    ($($call:expr),+ $(,)?) => {$(
+        counting_calls(async {
+            for _ in 0..2 * MANY {
+                count_call(stringify!($call));
+                let _ = $call.await;
+            }
+        })
+        .await;
+    )+};
+}
+
+async fn use_up_budget() {
+    while coop::has_budget_remaining() {
+        coop::consume_budget().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn two_tasks_on_one_worker_take_turns_by_polling_with_try_lock() {
+    let server = Server::start();
+    let locker = connect(&server).await;
+    for lock in exclusive_locks(&locker) {
+        let tasks = [lock.clone(), lock].map(|lock| {
+            tokio::spawn(counting_calls(async move {
+                let _guard = loop {
+                    count_call("try_lock");
+                    if let Some(guard) = lock.try_lock().await.unwrap() {
+                        break guard;
+                    }
+                };
+                sleep(Duration::from_millis(5)).await;
+            }))
+        });
+        for task in tasks {
+            done(task).await;
+        }
+    }
+}
+
+#[test]
+fn a_runtime_shuts_down_while_a_task_ignores_the_errors_of_a_closed_locker() {
+    let server = Server::start();
+    for call in ["changed", "elected", "lock"] {
+        let mut builder = Builder::new_multi_thread();
+        let runtime = builder.worker_threads(4).enable_all().build().unwrap();
+        let locker = runtime.block_on(connect(&server));
+        let lock = locker.mutex(call);
+        let errors = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&errors);
+        let task = runtime.spawn(counting_calls(async move {
+            let (mut watch, campaign) = (lock.watch(), lock.campaign());
+            loop {
+                count_call(call);
+                let has_failed = match call {
+                    "changed" => watch.changed().await.is_err(),
+                    "elected" => campaign.elected().await.is_err(),
+                    _ => lock.lock().await.is_err(),
+                };
+                counter.fetch_add(has_failed.into(), Ordering::Relaxed);
+            }
+        }));
+        runtime.block_on(async {
+            locker.close(DEADLINE).await.unwrap();
+            let is_looping = || errors.load(Ordering::Relaxed) > 2 * MANY || task.is_finished();
+            eventually("the task has ignored many errors", is_looping).await;
+        });
+        drop(runtime);
+        let end = task.now_or_never().unwrap().unwrap_err();
+        assert!(end.is_cancelled(), "{end}");
+    }
+}
+
+#[tokio::test]
+async fn calls_on_a_lost_guard_or_an_ended_term_yield() {
+    let server = Server::start();
+    let locker = connect(&server).await;
+    let (lock, leadership) = (locker.writer("job"), locker.mutex("leader"));
+    let guard = lock.lock().await.unwrap();
+    lock.force_release().await.unwrap();
+    let campaign = leadership.campaign();
+    let term = campaign.elected().await.unwrap();
+    campaign.resign().await.unwrap();
+    let pipeline = redis::pipe();
+    assert_loops_yield!(
+        guard.renew(),
+        guard.extend(TTL),
+        guard.downgrade(),
+        guard.commit::<()>(&pipeline),
+        guard.run_until_lost(async {}),
+        term.renew(),
+        term.commit::<()>(&pipeline),
+        term.run_until_ended(async {}),
+    );
+}
+
+#[tokio::test]
+async fn calls_on_a_closed_locker_yield() {
+    let server = Server::start();
+    let locker = connect(&server).await;
+    let lock = locker.mutex("job");
+    let lease = lock.lock().await.unwrap().into_lease().await.unwrap();
+    locker.close(DEADLINE).await.unwrap();
+    assert_loops_yield!(
+        lock.lock(),
+        lock.try_lock(),
+        lock.try_lock_for(TTL),
+        lock.run(async |_| ()),
+        lock.holder(),
+        lock.holders(),
+        lock.force_release(),
+        lock.force_release_owner("owner"),
+        lock.campaign().resign(),
+        locker.adopt(&lease),
+        locker.list(""),
+        locker.close(DEADLINE),
+    );
+}
+
+#[tokio::test]
+async fn calls_that_fail_immediately_in_an_outage_yield() {
+    let store = InMemory::new();
+    let locker = store.locker();
+    let lock = locker.mutex("job").outage_limit(Duration::ZERO);
+    store.set_available(false);
+    assert_loops_yield!(
+        lock.try_lock(),
+        lock.holder(),
+        lock.force_release(),
+        locker.list(""),
+    );
+}
+
+#[tokio::test]
+async fn calls_with_invalid_input_yield() {
+    let locker = Locker::in_memory();
+    assert_loops_yield!(
+        locker.mutex("").lock(),
+        locker.adopt("not a lease"),
+        Locker::connect("not a url"),
+        Locker::quorum(["not a url"]),
+        Locker::sentinel(["not a url"], "master"),
+        Locker::cluster(["not a url"]),
+    );
+}
+
+#[tokio::test]
+async fn calls_that_succeed_immediately_without_a_new_guard_yield() {
+    let locker = Locker::in_memory();
+    let (held, free) = (locker.mutex("held"), locker.mutex("free"));
+    let guard = held.lock().await.unwrap();
+    let campaign = locker.mutex("leader").campaign();
+    assert_loops_yield!(
+        guard.renew(),
+        held.holder(),
+        campaign.elected(),
+        free.lock().await.unwrap().unlock(),
+        locker
+            .mutex(testkit::unique_key())
+            .lock()
+            .await
+            .unwrap()
+            .into_lease(),
+    );
+}
+
+#[tokio::test]
+async fn a_new_guard_and_the_output_of_a_job_are_returned_without_budget() {
+    let lock = Locker::in_memory().mutex("job");
+    use_up_budget().await;
+    let guard = lock.lock().now_or_never().unwrap().unwrap();
+    let output = guard.run_until_lost(async { 42 }).now_or_never();
+    assert_eq!(output.unwrap().unwrap(), 42);
+}
+
+#[tokio::test]
+async fn unlock_and_close_take_effect_in_their_first_poll_without_budget() {
+    let locker = Locker::in_memory();
+    let guard = locker.mutex("unlocked").lock().await.unwrap();
+    let other = locker.mutex("closed").lock().await.unwrap();
+    let ended = guard.ended();
+    use_up_budget().await;
+    let mut unlock = Box::pin(guard.unlock());
+    poll_pending(&mut unlock);
+    assert!(ended.is_cancelled());
+    poll_pending(&mut Box::pin(locker.close(DEADLINE)));
+    until_lost(&other).await;
+    unlock.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_that_is_cancelled_while_it_yields_loses_no_change_and_no_error() {
+    let store = InMemory::new();
+    let lock = store.locker().mutex("job").outage_limit(Duration::ZERO);
+    let mut watch = lock.watch();
+    watch.changed().await.unwrap();
+    let mut after_a_cancelled_call = async || {
+        // The clock is paused, so this ends once the watch has its news.
+        sleep(TTL).await;
+        use_up_budget().await;
+        poll_pending(&mut Box::pin(watch.changed()));
+        yield_now().await;
+        let next = watch.changed().now_or_never();
+        next.expect("the cancelled call must leave its result to the next call")
+    };
+    let _guard = lock.lock().await.unwrap();
+    assert_eq!(after_a_cancelled_call().await.unwrap().holders.len(), 1);
+    store.set_available(false);
+    let outage = after_a_cancelled_call().await;
+    assert!(
+        matches!(outage, Err(Error::Unavailable { .. })),
+        "{outage:?}"
+    );
+}
+
+/// Otherwise, a task that checks many watches in turn would never reach the last ones.
+#[tokio::test]
+async fn calls_that_have_to_wait_use_no_budget() {
+    let store = InMemory::new();
+    let _guard = store.locker().mutex("leader").lock().await.unwrap();
+    let lock = store.locker().mutex("leader");
+    let (mut watch, campaign) = (lock.watch(), lock.campaign());
+    watch.changed().await.unwrap();
+    for _ in 0..MANY {
+        assert!(watch.changed().now_or_never().is_none());
+        assert!(campaign.elected().now_or_never().is_none());
+    }
+    assert!(coop::has_budget_remaining());
+}
+
+#[test]
+fn refused_blocking_calls_return_in_one_poll_of_a_tokio_task() {
+    let server = Server::start();
+    let locker = blocking::Locker::connect(server.url()).unwrap();
+    let calls = async move {
+        let lock = locker.mutex("job");
+        let _guard = lock.lock().unwrap();
+        let (mut watch, campaign) = (lock.watch(), lock.campaign());
+        use_up_budget().await;
+        for _ in 0..MANY {
+            assert!(lock.try_lock().unwrap().is_none());
+        }
+        locker.close(DEADLINE).unwrap();
+        for _ in 0..MANY {
+            assert!(watch.changed().is_err() && campaign.elected().is_err());
+        }
+    };
+    // Use another thread, so that the test fails if the task hangs.
+    let thread = thread::spawn(|| {
+        let runtime = Builder::new_current_thread().build().unwrap();
+        runtime.block_on(runtime.spawn(calls))
+    });
+    eventually_blocking("the calls have returned", || thread.is_finished());
+    thread.join().unwrap().unwrap();
+}
