@@ -5,6 +5,7 @@ mod faults;
 pub(crate) mod manual_failover;
 mod placeholder;
 mod recreated;
+mod replaced_replicas;
 pub(crate) mod shared_address;
 mod stale;
 

@@ -102,6 +102,17 @@ impl Sentinels {
         started
     }
 
+    /// Restarts each sentinel as if it had once seen replicas on these loopback ports.
+    pub fn restart_with_known_replicas(&mut self, ports: &[u16]) {
+        for sentinel in &mut self.sentinels {
+            let mut configuration = saved_configuration(sentinel);
+            for port in ports {
+                configuration += &format!("sentinel known-replica {MASTER} 127.0.0.1 {port}\n");
+            }
+            sentinel.recreate_sentinel_with(&configuration);
+        }
+    }
+
     /// Returns the TCP URLs of the sentinels.
     pub fn urls(&self) -> Vec<String> {
         self.sentinels.iter().map(Server::url).collect()
@@ -349,12 +360,16 @@ impl Server {
 
 /// Returns the ID that a sentinel saved when it started. Redis 6.0 has no `SENTINEL MYID`.
 fn id_of(sentinel: &Server) -> String {
-    let saved = fs::read_to_string(sentinel.folder().join(CONFIGURATION))
-        .expect("reading the sentinel's configuration should succeed");
+    let saved = saved_configuration(sentinel);
     let mut lines = saved.lines();
     let id = lines.find_map(|line| line.strip_prefix("sentinel myid "));
     id.expect("the sentinel should have saved its ID")
         .to_owned()
+}
+
+fn saved_configuration(sentinel: &Server) -> String {
+    fs::read_to_string(sentinel.folder().join(CONFIGURATION))
+        .expect("reading the sentinel's configuration should succeed")
 }
 
 /// Starts a master and its replicas.
@@ -416,10 +431,9 @@ fn start_sentinels(options: &SentinelOptions, master: &Server) -> Vec<Server> {
          sentinel auth-pass {MASTER} pw\n\
          sentinel down-after-milliseconds {MASTER} {}\n\
          sentinel failover-timeout {MASTER} {}\n\
-         sentinel parallel-syncs {MASTER} {}\n",
+         sentinel parallel-syncs {MASTER} 100\n",
         down_after.as_millis(),
         failover_timeout.as_millis(),
-        options.replicas.max(1),
     );
     let launch = options
         .launch

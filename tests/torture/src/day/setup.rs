@@ -48,7 +48,9 @@ impl Setup {
 
     pub fn sentinel_settings(self) -> &'static [&'static str] {
         match self {
-            Self::Sentinel | Self::OneAddress => &["down-after-milliseconds 2000"],
+            Self::Sentinel | Self::OneAddress => {
+                &["down-after-milliseconds 2000", "parallel-syncs 100"]
+            }
             _ => &[],
         }
     }
