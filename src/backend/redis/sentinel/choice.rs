@@ -75,7 +75,9 @@
 //!     answer and the check's reply are ignored if they name another server or have a higher epoch.
 //! * **E11** Once all sentinels agree and the other servers are demoted, a locker that keeps trying
 //!   to connect uses their master after at most [`TIME_TO_CATCH_UP`] and [`ROUNDS_FOR_MAJORITY`]
-//!   further attempts.
+//!   further attempts. "All" includes any old sentinel that it is still subscribed to after a host name
+//!   has been switched. The locker also stays with a master that refuses its login. If that counted as
+//!   a failure in E4, a changed password would move it to a stale sentinel's master.
 //!
 //! # Example: recreated sentinels
 //!
