@@ -173,20 +173,10 @@ pub async fn cluster(operator: &mut Operator, cluster: &mut Cluster, configurati
             operator.begin("restart a replica", Cost::Pause).await;
             restart_node(operator, cluster, replica).await;
         }
-        operator
-            .begin("fail over with CLUSTER FAILOVER", Cost::Pause)
-            .await;
-        cluster.nodes[replicas[0]].command::<()>(&["CLUSTER", "FAILOVER"]);
-        until("the replica has become the master", || {
-            cluster.master_of_slot(slot) == replicas[0]
-        })
-        .await;
-        until("the old master has become a replica", || {
-            cluster.is_settled()
-        })
-        .await;
+        promote_node(operator, cluster, slot, replicas[0], replicas[1]).await;
         operator.begin("restart a replica", Cost::Pause).await;
         restart_node(operator, cluster, master).await;
+        promote_node(operator, cluster, slot, master, replicas[1]).await;
     }
     operator
         .begin("restart a master without failing over first", Cost::Restart)
@@ -222,6 +212,33 @@ pub async fn cluster(operator: &mut Operator, cluster: &mut Cluster, configurati
             slots.all(has_moved),
         );
     }
+}
+
+/// Makes `replica` the master of `slot`, and makes sure that the `other` replica follows it.
+async fn promote_node(
+    operator: &mut Operator,
+    cluster: &Cluster,
+    slot: u16,
+    replica: usize,
+    other: usize,
+) {
+    operator
+        .begin("fail over with CLUSTER FAILOVER", Cost::Pause)
+        .await;
+    let old = &cluster.nodes[cluster.master_of_slot(slot)];
+    let (new, other) = (&cluster.nodes[replica], &cluster.nodes[other]);
+    new.command::<()>(&["CLUSTER", "FAILOVER"]);
+    until("the old master has become a replica", || {
+        new.is_master() && old.is_replicating()
+    })
+    .await;
+    if other.info(&["INFO", "replication"], "master_port") != Some(new.port.to_string()) {
+        let id: String = new.command(&["CLUSTER", "MYID"]);
+        other.command::<()>(&["CLUSTER", "REPLICATE", &id]);
+    }
+    until("the cluster has settled", || cluster.is_settled()).await;
+    let has_both = cluster.replicas_of(replica).len() == 2;
+    operator.check("the new master has two replicas", has_both);
 }
 
 async fn restart_node(operator: &mut Operator, cluster: &mut Cluster, node: usize) {
