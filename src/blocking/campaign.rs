@@ -51,14 +51,15 @@ pub struct Campaign(pub(super) campaign::Campaign);
 
 /// A period during which a [`Campaign`] is the leader.
 ///
-/// Dropping a `Term` does not end the term.
+/// Dropping a `Term` does not end the term, but dropping the campaign does, so keep the campaign in a
+/// variable.
 #[derive(Clone)]
 pub struct Term(pub(super) campaign::Term);
 
 impl Lock {
     /// Starts campaigning for leadership.
     ///
-    /// The campaign runs until the returned [`Campaign`] is dropped. See
+    /// The campaign runs until the returned [`Campaign`] is dropped, so bind it to a variable. See
     /// [`Lock::campaign`](crate::Lock::campaign) for details.
     pub fn campaign(&self) -> Campaign {
         Campaign(self.0.campaign())

@@ -129,7 +129,8 @@ pub struct Campaign {
 
 /// A period during which a [`Campaign`] is the leader.
 ///
-/// This type is returned by [`Campaign::elected`]. Dropping it does not end the term.
+/// This type is returned by [`Campaign::elected`]. Dropping it does not end the term, but dropping
+/// the campaign does, so keep the campaign in a variable.
 #[derive(Clone)]
 pub struct Term {
     pub(crate) lease: Arc<Lease>,
@@ -164,6 +165,9 @@ struct SharedStatus(watch::Sender<Status>);
 
 impl Lock {
     /// Starts a campaign to become the leader. It runs until the returned [`Campaign`] is dropped.
+    ///
+    /// **Bind the campaign to a variable.** `lock.campaign().elected().await?` drops it at the end of
+    /// the statement, so the term has already ended when you use it.
     ///
     /// This method returns immediately. Any errors, such as an invalid option, are logged with
     /// `tracing` and returned by [`Campaign::elected`].
