@@ -146,8 +146,9 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
 /// Returns the README's table, which shows the best of the other libraries in each row.
 pub fn readme_table(setting: &Setting, rows: &[Row]) -> Result<String> {
     let round_trip = text(setting.round_trip_millis);
-    let over_a_link =
-        format!("Uncontended, over a {round_trip} ms link, 1 task (locks per second)");
+    let over_a_link = format!(
+        "Uncontended, a new name each time, over a {round_trip} ms link, 1 task (locks per second)"
+    );
     let lines = [
         (
             &*over_a_link,
