@@ -18,8 +18,7 @@ use crate::error::{Cause, Error, Lost, LostReason};
 use crate::lease::Lease;
 use crate::lease::text::LeaseText;
 use crate::types::options::clamp_timeout;
-use crate::util::coop::budgeted;
-use crate::util::precompiled::Precompiled;
+use crate::util::coop::{budgeted, budgeted_unless};
 use crate::watchdog::{CoreHandle, GuardLifetime, OwnedLock};
 
 /// An RAII guard for a held lock. The lock is released when the guard is dropped.
@@ -565,6 +564,7 @@ impl LockGuard {
         if let Some(output) = lease.run_job(pin!(future), lease.token()).await {
             return Ok(output);
         }
+        // With `budgeted`, this future would only be `Send` if the job's output is.
         consume_budget().await;
         self.ensure_held()?;
         unreachable!("the token is only cancelled when the lease is lost")
@@ -619,19 +619,17 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn unlock(self) -> Result<(), Error> {
-        self.unlock_precompiled().await
+        budgeted(self.unlock_unbudgeted()).await
     }
 
-    #[inline(never)]
-    fn unlock_precompiled(self) -> impl Future<Output = Result<(), Error>> + Send {
-        Precompiled::new(budgeted(async move {
-            self.handle.check_process(Some(self.lock.name()))?;
-            // If the lease is already lost, there is no point in making the caller wait for the
-            // release. Returning early drops the guard, which leaves the release to the watchdog.
-            self.ensure_held()?;
-            self.fire_end();
-            self.lock.release().await
-        }))
+    /// Like [`unlock`](Self::unlock), but never yields after the release.
+    pub(crate) async fn unlock_unbudgeted(self) -> Result<(), Error> {
+        self.handle.check_process(Some(self.lock.name()))?;
+        // If the lease is already lost, there is no point in making the caller wait for the
+        // release. Returning early drops the guard, which leaves the release to the watchdog.
+        self.ensure_held()?;
+        self.fire_end();
+        self.lock.release().await
     }
 
     /// Consumes the guard without releasing the lock, and returns a string that another process can
@@ -705,7 +703,7 @@ impl LockGuard {
     /// ```
     pub async fn into_lease(self) -> Result<String, Error> {
         self.fire_end();
-        let claim = budgeted(self.lock.transfer()).await?;
+        let claim = budgeted_unless(self.lock.transfer(), Result::is_ok).await?;
         let lease = LeaseText {
             key: claim.key.name().to_string(),
             value: claim.value.to_string(),

@@ -614,11 +614,11 @@ impl Term {
     /// # Ok(()) }
     /// ```
     pub async fn run_until_ended<F: Future>(&self, future: F) -> Option<F::Output> {
-        let output = self.lease.run_job(pin!(future), self.ended()).await;
-        if output.is_none() {
-            consume_budget().await;
+        if let Some(output) = self.lease.run_job(pin!(future), self.ended()).await {
+            return Some(output);
         }
-        output
+        consume_budget().await;
+        None
     }
 
     /// Checks with Redis that this term is still valid, and resets its lease to the full TTL. See

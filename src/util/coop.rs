@@ -1,22 +1,31 @@
 //! Takes part in tokio's cooperative scheduling, so that a loop of calls that return immediately
-//! cannot keep the other tasks from running.
+//! cannot keep the other tasks from running. Such a call yields once the task's budget is used up.
 //!
-//! tokio's `cooperative` yields before it polls a call. That suits `Watch::changed` and
-//! `Campaign::elected`, whose result must not be lost if they are cancelled. Every other call yields
-//! afterwards, so that its first poll always starts it, and an acquire reserves its place (P11).
+//! tokio's `cooperative` checks the budget before it polls a call. That suits `Watch::changed` and
+//! `Campaign::elected`, which must lose nothing if they are cancelled. The other calls check it
+//! afterwards, so that their first poll always starts them, and an acquire reserves its place (P11).
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::task::coop::poll_proceed;
 
-/// Runs `call`, and consumes a unit of the task's budget if it completes in its first poll. The
-/// result of a call that had to wait is never held back.
+/// Runs `call`, and consumes a unit of the task's budget if it completes in its first poll.
 pub(crate) fn budgeted<F: Future>(call: F) -> Budgeted<F> {
+    budgeted_unless(call, |_| false)
+}
+
+/// Like [`budgeted`], but never holds back an output that `is_exempt`. Use this for an output that
+/// must not be lost if the call is cancelled while it yields, such as a guard or a lease.
+pub(crate) fn budgeted_unless<F: Future>(
+    call: F,
+    is_exempt: fn(&F::Output) -> bool,
+) -> Budgeted<F> {
     Budgeted {
         call,
+        is_exempt,
         has_waited: false,
-        output: None,
+        held_back: None,
     }
 }
 
@@ -25,8 +34,10 @@ pin_project_lite::pin_project! {
     pub(crate) struct Budgeted<F: Future> {
         #[pin]
         call: F,
+        is_exempt: fn(&F::Output) -> bool,
         has_waited: bool,
-        output: Option<F::Output>,
+        // Boxed to keep the future small, since most calls never yield here.
+        held_back: Option<Box<F::Output>>,
     }
 }
 
@@ -35,14 +46,24 @@ impl<F: Future> Future for Budgeted<F> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
-        if this.output.is_none() {
-            let poll = this.call.poll(context);
-            *this.has_waited |= poll.is_pending();
-            *this.output = Some(ready!(poll));
+        let output = match this.held_back.take() {
+            Some(output) => *output,
+            None => {
+                let poll = this.call.poll(context);
+                *this.has_waited |= poll.is_pending();
+                ready!(poll)
+            }
+        };
+        if *this.has_waited || (this.is_exempt)(&output) || consume_budget(context) {
+            return Poll::Ready(output);
         }
-        if !*this.has_waited {
-            ready!(poll_proceed(context)).made_progress();
-        }
-        Poll::Ready(this.output.take().expect("the call has completed"))
+        *this.held_back = Some(Box::new(output));
+        Poll::Pending
     }
+}
+
+/// Returns `false` if the budget is used up, in which case the task is woken after it has yielded.
+fn consume_budget(context: &mut Context<'_>) -> bool {
+    let unit = poll_proceed(context);
+    unit.map(|unit| unit.made_progress()).is_ready()
 }

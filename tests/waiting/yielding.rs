@@ -196,22 +196,37 @@ async fn calls_that_succeed_immediately_without_a_new_guard_yield() {
         held.holder(),
         campaign.elected(),
         free.lock().await.unwrap().unlock(),
-        locker
-            .mutex(testkit::unique_key())
-            .lock()
-            .await
-            .unwrap()
-            .into_lease(),
     );
 }
 
 #[tokio::test]
-async fn a_new_guard_and_the_output_of_a_job_are_returned_without_budget() {
-    let lock = Locker::in_memory().mutex("job");
+async fn guards_leases_and_the_outputs_of_jobs_are_returned_without_budget() {
+    let locker = Locker::in_memory();
+    let lock = locker.mutex("job");
+    let campaign = locker.mutex("leader").campaign();
+    let term = campaign.elected().await.unwrap();
     use_up_budget().await;
+    assert_eq!(lock.run(async |_| 42).now_or_never().unwrap().unwrap(), 42);
+    let output = term.run_until_ended(async { 42 }).now_or_never();
+    assert_eq!(output.unwrap(), Some(42));
     let guard = lock.lock().now_or_never().unwrap().unwrap();
     let output = guard.run_until_lost(async { 42 }).now_or_never();
     assert_eq!(output.unwrap().unwrap(), 42);
+    let lease = guard.into_lease().now_or_never().unwrap().unwrap();
+    let _adopted = locker.adopt(lease).now_or_never().unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_call_that_has_waited_fails_without_budget() {
+    let locker = Locker::in_memory();
+    let lock = locker.mutex("job");
+    let _guard = lock.lock().await.unwrap();
+    let mut waiter = Box::pin(lock.lock());
+    poll_pending(&mut waiter);
+    locker.close(DEADLINE).await.unwrap();
+    use_up_budget().await;
+    let outcome = waiter.now_or_never().unwrap();
+    assert!(matches!(outcome, Err(Error::Closed { .. })), "{outcome:?}");
 }
 
 #[tokio::test]
