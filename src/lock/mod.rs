@@ -415,8 +415,9 @@ impl Lock {
     /// renewal, and may keep working until then. Use the fencing token to distinguish their writes
     /// from the next holder's.
     ///
-    /// An acquire that overlaps this call can return a guard whose key has just been deleted, even
-    /// on a quorum. Until that guard [notices the
+    /// An acquire that overlaps this call can return a guard whose key has just been deleted. On a
+    /// quorum, so can one that follows it closely, because the call does not wait for the slowest
+    /// servers. Until that guard [notices the
     /// loss](crate::guide::failures#how-soon-a-loss-is-noticed), there can be two holders.
     ///
     /// On a quorum, the holder can keep or restore its keys, so call [`holder`](Self::holder)
