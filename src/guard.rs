@@ -11,14 +11,14 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use redis::aio::ConnectionLike;
 use redis::{Cmd, FromRedisValue, Pipeline, RedisFuture, Value};
-use tokio::task::coop::consume_budget;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Cause, Error, Lost, LostReason};
 use crate::lease::Lease;
 use crate::lease::text::LeaseText;
 use crate::types::options::clamp_timeout;
-use crate::util::coop::{budgeted, budgeted_unless};
+use crate::util::coop::{budgeted, budgeted_unless, consume_budget};
+use crate::util::precompiled::Precompiled;
 use crate::watchdog::{CoreHandle, GuardLifetime, OwnedLock};
 
 /// An RAII guard for a held lock. The lock is released when the guard is dropped.
@@ -619,7 +619,12 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn unlock(self) -> Result<(), Error> {
-        budgeted(self.unlock_unbudgeted()).await
+        self.unlock_budgeted().await
+    }
+
+    #[inline(never)]
+    fn unlock_budgeted(self) -> impl Future<Output = Result<(), Error>> + Send {
+        Precompiled::new(budgeted(self.unlock_unbudgeted()))
     }
 
     /// Like [`unlock`](Self::unlock), but never yields after the release.

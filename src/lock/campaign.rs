@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use redis::{FromRedisValue, Pipeline};
 use tokio::sync::watch;
-use tokio::task::coop::{consume_budget, cooperative};
+use tokio::task::coop::cooperative;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -25,9 +25,10 @@ use crate::telemetry::events::{Span, emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
-use crate::util::coop::budgeted;
+use crate::util::coop::{budgeted, consume_budget};
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
+use crate::util::precompiled::Precompiled;
 use crate::watchdog::{ExitWaitGuard, is_exiting};
 
 /// The minimum time between the starts of two attempts, no matter how quickly terms end. This is
@@ -360,7 +361,12 @@ impl Campaign {
     ///
     /// A Redis outage does not cause an error. It is only logged with `tracing`.
     pub async fn elected(&self) -> Result<Term, Error> {
-        cooperative(self.next_term()).await
+        self.elected_budgeted().await
+    }
+
+    #[inline(never)]
+    fn elected_budgeted(&self) -> impl Future<Output = Result<Term, Error>> + Send {
+        Precompiled::new(cooperative(self.next_term()))
     }
 
     async fn next_term(&self) -> Result<Term, Error> {

@@ -12,6 +12,7 @@ use crate::error::Error;
 use crate::lock::Lock;
 use crate::table::{Reading, Subscription};
 use crate::types::holder::Holders;
+use crate::util::precompiled::Precompiled;
 
 /// Watches a lock for changes to its holders.
 ///
@@ -128,7 +129,12 @@ impl Watch {
     /// [`Error::Closed`] if the locker has been closed. These errors are permanent, and every later
     /// call returns them immediately.
     pub async fn changed(&mut self) -> Result<Holders, Error> {
-        cooperative(self.next_change()).await
+        self.changed_budgeted().await
+    }
+
+    #[inline(never)]
+    fn changed_budgeted(&mut self) -> impl Future<Output = Result<Holders, Error>> + Send {
+        Precompiled::new(cooperative(self.next_change()))
     }
 
     async fn next_change(&mut self) -> Result<Holders, Error> {

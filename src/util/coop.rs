@@ -8,7 +8,9 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use tokio::task::coop::poll_proceed;
+use tokio::task::coop::{self, poll_proceed};
+
+use crate::util::precompiled::Precompiled;
 
 /// Runs `call`, and consumes a unit of the task's budget if it completes in its first poll.
 pub(crate) fn budgeted<F: Future>(call: F) -> Budgeted<F> {
@@ -27,6 +29,13 @@ pub(crate) fn budgeted_unless<F: Future>(
         has_waited: false,
         held_back: None,
     }
+}
+
+/// Consumes a unit of the task's budget. Unlike tokio's function, this is not compiled again in the
+/// user's crate.
+#[inline(never)]
+pub(crate) fn consume_budget() -> impl Future<Output = ()> + Send {
+    Precompiled::new(coop::consume_budget())
 }
 
 pin_project_lite::pin_project! {
@@ -54,16 +63,14 @@ impl<F: Future> Future for Budgeted<F> {
                 ready!(poll)
             }
         };
-        if *this.has_waited || (this.is_exempt)(&output) || consume_budget(context) {
+        if *this.has_waited || (this.is_exempt)(&output) {
+            return Poll::Ready(output);
+        }
+        if let Poll::Ready(unit) = poll_proceed(context) {
+            unit.made_progress();
             return Poll::Ready(output);
         }
         *this.held_back = Some(Box::new(output));
         Poll::Pending
     }
-}
-
-/// Returns `false` if the budget is used up, in which case the task is woken after it has yielded.
-fn consume_budget(context: &mut Context<'_>) -> bool {
-    let unit = poll_proceed(context);
-    unit.map(|unit| unit.made_progress()).is_ready()
 }
