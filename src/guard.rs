@@ -564,7 +564,7 @@ impl LockGuard {
         if let Some(output) = lease.run_job(pin!(future), lease.token()).await {
             return Ok(output);
         }
-        // With `budgeted`, this future would only be `Send` if the job's output is.
+        // `budgeted` would store the job's output, which would then have to be `Send`.
         consume_budget().await;
         self.ensure_held()?;
         unreachable!("the token is only cancelled when the lease is lost")
