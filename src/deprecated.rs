@@ -7,7 +7,6 @@ use crate::error::Error;
 use crate::guard::LockGuard;
 use crate::lock::Lock;
 use crate::locker::Locker;
-use crate::util::coop::budgeted;
 
 impl Locker {
     #[deprecated(note = "renamed to `mutex`")]
@@ -62,13 +61,13 @@ impl LockGuard {
     #[deprecated(note = "use `unlock`, which returns an error if the lease was lost")]
     #[doc(hidden)]
     pub async fn release(self) -> Result<Released, Error> {
-        budgeted(self.release_with_hold_time(Duration::ZERO)).await
+        self.release_with_hold_time(Duration::ZERO).await
     }
 
     #[deprecated(note = "use `unlock_after`, which returns an error if the lease was lost")]
     #[doc(hidden)]
     pub async fn release_after(self, time: Duration) -> Result<Released, Error> {
-        budgeted(self.release_with_hold_time(time)).await
+        self.release_with_hold_time(time).await
     }
 
     /// Releases the lock, leaving it taken for `time`. Unlike `unlock`, this waits for the release

@@ -17,8 +17,7 @@ use crate::error::{Cause, Error, Lost, LostReason};
 use crate::lease::Lease;
 use crate::lease::text::LeaseText;
 use crate::types::options::clamp_timeout;
-use crate::util::coop::{budgeted, budgeted_unless, consume_budget};
-use crate::util::precompiled::Precompiled;
+use crate::util::coop::{budgeted, consume_budget};
 use crate::watchdog::{CoreHandle, GuardLifetime, OwnedLock};
 
 /// An RAII guard for a held lock. The lock is released when the guard is dropped.
@@ -619,16 +618,6 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn unlock(self) -> Result<(), Error> {
-        self.unlock_budgeted().await
-    }
-
-    #[inline(never)]
-    fn unlock_budgeted(self) -> impl Future<Output = Result<(), Error>> + Send {
-        Precompiled::new(budgeted(self.unlock_unbudgeted()))
-    }
-
-    /// Like [`unlock`](Self::unlock), but never yields after the release.
-    pub(crate) async fn unlock_unbudgeted(self) -> Result<(), Error> {
         self.handle.check_process(Some(self.lock.name()))?;
         // If the lease is already lost, there is no point in making the caller wait for the
         // release. Returning early drops the guard, which leaves the release to the watchdog.
@@ -708,7 +697,7 @@ impl LockGuard {
     /// ```
     pub async fn into_lease(self) -> Result<String, Error> {
         self.fire_end();
-        let claim = budgeted_unless(self.lock.transfer(), Result::is_ok).await?;
+        let claim = self.lock.transfer().await?;
         let lease = LeaseText {
             key: claim.key.name().to_string(),
             value: claim.value.to_string(),

@@ -339,7 +339,7 @@ impl Lock {
             // A routine can do some of its work before it returns the future.
             guard.ensure_held()?;
             let output = guard.run_until_lost(routine(&guard)).await?;
-            match guard.unlock_unbudgeted().await {
+            match guard.unlock().await {
                 Err(lost @ Error::Lost(_)) => Err(lost),
                 // If the release failed, the watchdog retries it and logs a warning if it gives up.
                 _ => Ok(output),

@@ -4,6 +4,9 @@
 //! tokio's `cooperative` checks the budget before it polls a call. That suits `Watch::changed` and
 //! `Campaign::elected`, which must lose nothing if they are cancelled. The other calls check it
 //! afterwards, so that their first poll always starts them, and an acquire reserves its place (P11).
+//!
+//! Calls that consume a guard, such as `unlock`, do not take part, because no loop can repeat them
+//! without acquiring the lock again.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -18,7 +21,7 @@ pub(crate) fn budgeted<F: Future>(call: F) -> Budgeted<F> {
 }
 
 /// Like [`budgeted`], but never holds back an output that `is_exempt`. Use this for an output that
-/// must not be lost if the call is cancelled while it yields, such as a guard or a lease.
+/// must not be lost if the call is cancelled while it yields, such as a guard.
 pub(crate) fn budgeted_unless<F: Future>(
     call: F,
     is_exempt: fn(&F::Output) -> bool,

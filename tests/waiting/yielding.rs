@@ -191,12 +191,7 @@ async fn calls_that_succeed_immediately_without_a_new_guard_yield() {
     let (held, free) = (locker.mutex("held"), locker.mutex("free"));
     let guard = held.lock().await.unwrap();
     let campaign = locker.mutex("leader").campaign();
-    assert_loops_yield!(
-        guard.renew(),
-        held.holder(),
-        campaign.elected(),
-        free.lock().await.unwrap().unlock(),
-    );
+    assert_loops_yield!(guard.renew(), held.holder(), campaign.elected(),);
 }
 
 #[tokio::test]
@@ -230,18 +225,12 @@ async fn a_call_that_has_waited_fails_without_budget() {
 }
 
 #[tokio::test]
-async fn unlock_and_close_take_effect_in_their_first_poll_without_budget() {
+async fn close_takes_effect_in_its_first_poll_without_budget() {
     let locker = Locker::in_memory();
-    let guard = locker.mutex("unlocked").lock().await.unwrap();
-    let other = locker.mutex("closed").lock().await.unwrap();
-    let ended = guard.ended();
+    let guard = locker.mutex("job").lock().await.unwrap();
     use_up_budget().await;
-    let mut unlock = Box::pin(guard.unlock());
-    poll_pending(&mut unlock);
-    assert!(ended.is_cancelled());
     poll_pending(&mut Box::pin(locker.close(DEADLINE)));
-    until_lost(&other).await;
-    unlock.await.unwrap();
+    until_lost(&guard).await;
 }
 
 #[tokio::test(start_paused = true)]
