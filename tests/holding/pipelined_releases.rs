@@ -327,7 +327,7 @@ async fn an_acquire_of_permits_waits_for_a_release_that_it_does_not_pipeline() {
         proxy.set(Mode::Pass, Mode::Hold);
         let count = if obstacle == ManyAcquires { 128 } else { 0 };
         let others: Vec<_> = (0..count).map(|_| locker.permit(unique_key(), 1)).collect();
-        let _others: Vec<_> = others.iter().map(wait_for).collect();
+        let acquires: Vec<_> = others.iter().map(wait_for).collect();
         let have_arrived = || others.iter().all(|other| server.exists(other.key()));
         eventually("the other acquires have reached the server", have_arrived).await;
 
@@ -352,6 +352,11 @@ async fn an_acquire_of_permits_waits_for_a_release_that_it_does_not_pipeline() {
             .unwrap()
             .unwrap();
         assert_eq!(holders(&server, &lock), [guard.value()], "{obstacle:?}");
+        // If this many tasks were still ready to run, the next locker's watchdog could connect before
+        // its caller, and the two connections would swap their numbers.
+        for acquire in acquires {
+            drop(done(acquire).await);
+        }
     }
 }
 
