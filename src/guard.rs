@@ -563,7 +563,6 @@ impl LockGuard {
         if let Some(output) = lease.run_job(pin!(future), lease.token()).await {
             return Ok(output);
         }
-        // `budgeted` would store the job's output, which would then have to be `Send`.
         consume_budget().await;
         self.ensure_held()?;
         unreachable!("the token is only cancelled when the lease is lost")

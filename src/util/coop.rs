@@ -16,19 +16,12 @@ use tokio::task::coop::{self, poll_proceed};
 use crate::util::precompiled::Precompiled;
 
 /// Runs `call`, and consumes a unit of the task's budget if it completes in its first poll.
+///
+/// The output is lost if the call is cancelled while it yields. A call that returns a guard or a
+/// job's output therefore uses [`consume_budget`] instead, and only if it has none to return.
 pub(crate) fn budgeted<F: Future>(call: F) -> Budgeted<F> {
-    budgeted_unless(call, |_| false)
-}
-
-/// Like [`budgeted`], but never holds back an output that `is_exempt`. Use this for an output that
-/// must not be lost if the call is cancelled while it yields, such as a guard.
-pub(crate) fn budgeted_unless<F: Future>(
-    call: F,
-    is_exempt: fn(&F::Output) -> bool,
-) -> Budgeted<F> {
     Budgeted {
         call,
-        is_exempt,
         has_waited: false,
         held_back: None,
     }
@@ -46,7 +39,6 @@ pin_project_lite::pin_project! {
     pub(crate) struct Budgeted<F: Future> {
         #[pin]
         call: F,
-        is_exempt: fn(&F::Output) -> bool,
         has_waited: bool,
         // Boxed to keep the future small, since most calls never yield here.
         held_back: Option<Box<F::Output>>,
@@ -66,7 +58,7 @@ impl<F: Future> Future for Budgeted<F> {
                 ready!(poll)
             }
         };
-        if *this.has_waited || (this.is_exempt)(&output) {
+        if *this.has_waited {
             return Poll::Ready(output);
         }
         if let Poll::Ready(unit) = poll_proceed(context) {
@@ -75,5 +67,25 @@ impl<F: Future> Future for Budgeted<F> {
         }
         *this.held_back = Some(Box::new(output));
         Poll::Pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+    use tokio::task::yield_now;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_call_that_has_waited_returns_without_budget() {
+        let mut call = pin!(budgeted(yield_now()));
+        assert!(call.as_mut().now_or_never().is_none());
+        while coop::has_budget_remaining() {
+            coop::consume_budget().await;
+        }
+        assert!(call.now_or_never().is_some());
     }
 }

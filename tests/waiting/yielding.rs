@@ -188,10 +188,10 @@ async fn calls_with_invalid_input_yield() {
 #[tokio::test]
 async fn calls_that_succeed_immediately_without_a_new_guard_yield() {
     let locker = Locker::in_memory();
-    let (held, free) = (locker.mutex("held"), locker.mutex("free"));
+    let held = locker.mutex("held");
     let guard = held.lock().await.unwrap();
     let campaign = locker.mutex("leader").campaign();
-    assert_loops_yield!(guard.renew(), held.holder(), campaign.elected(),);
+    assert_loops_yield!(guard.renew(), held.holder(), campaign.elected());
 }
 
 #[tokio::test]
@@ -209,19 +209,6 @@ async fn guards_leases_and_the_outputs_of_jobs_are_returned_without_budget() {
     assert_eq!(output.unwrap().unwrap(), 42);
     let lease = guard.into_lease().now_or_never().unwrap().unwrap();
     let _adopted = locker.adopt(lease).now_or_never().unwrap().unwrap();
-}
-
-#[tokio::test]
-async fn a_call_that_has_waited_fails_without_budget() {
-    let locker = Locker::in_memory();
-    let lock = locker.mutex("job");
-    let _guard = lock.lock().await.unwrap();
-    let mut waiter = Box::pin(lock.lock());
-    poll_pending(&mut waiter);
-    locker.close(DEADLINE).await.unwrap();
-    use_up_budget().await;
-    let outcome = waiter.now_or_never().unwrap();
-    assert!(matches!(outcome, Err(Error::Closed { .. })), "{outcome:?}");
 }
 
 #[tokio::test]
