@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use redis::aio::ConnectionLike;
 use redis::{Cmd, FromRedisValue, Pipeline, RedisFuture, Value};
+use tokio::task::coop::unconstrained;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Cause, Error, Lost, LostReason};
@@ -696,7 +697,7 @@ impl LockGuard {
     /// ```
     pub async fn into_lease(self) -> Result<String, Error> {
         self.fire_end();
-        let claim = self.lock.transfer().await?;
+        let claim = unconstrained(self.lock.transfer()).await?;
         let lease = LeaseText {
             key: claim.key.name().to_string(),
             value: claim.value.to_string(),

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use redis::{FromRedisValue, Pipeline};
 use tokio::sync::watch;
-use tokio::task::coop::cooperative;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +24,7 @@ use crate::telemetry::events::{Span, emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
-use crate::util::coop::{budgeted, consume_budget};
+use crate::util::coop::{budgeted, budgeted_upfront, consume_budget};
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
 use crate::util::precompiled::Precompiled;
@@ -366,7 +365,7 @@ impl Campaign {
 
     #[inline(never)]
     fn elected_budgeted(&self) -> impl Future<Output = Result<Term, Error>> + Send {
-        Precompiled::new(cooperative(self.next_term()))
+        Precompiled::new(budgeted_upfront(self.next_term()))
     }
 
     async fn next_term(&self) -> Result<Term, Error> {

@@ -6,12 +6,12 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::time::Duration;
 
 use futures_util::future::select_all;
-use tokio::task::coop::cooperative;
 
 use crate::error::Error;
 use crate::lock::Lock;
 use crate::table::{Reading, Subscription};
 use crate::types::holder::Holders;
+use crate::util::coop::budgeted_upfront;
 use crate::util::precompiled::Precompiled;
 
 /// Watches a lock for changes to its holders.
@@ -134,7 +134,7 @@ impl Watch {
 
     #[inline(never)]
     fn changed_budgeted(&mut self) -> impl Future<Output = Result<Holders, Error>> + Send {
-        Precompiled::new(cooperative(self.next_change()))
+        Precompiled::new(budgeted_upfront(self.next_change()))
     }
 
     async fn next_change(&mut self) -> Result<Holders, Error> {

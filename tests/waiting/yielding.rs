@@ -6,13 +6,15 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 use std::thread;
 use std::time::Duration;
 
+use futures_executor::block_on;
 use futures_util::FutureExt;
 use redlease::{Error, InMemory, Locker, blocking};
 use testkit::{DEADLINE, Server, eventually, eventually_blocking};
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Runtime};
 use tokio::task::{coop, yield_now};
 use tokio::time::sleep;
 
@@ -55,6 +57,22 @@ async fn use_up_budget() {
     while coop::has_budget_remaining() {
         coop::consume_budget().await;
     }
+}
+
+/// Polls `call` once with the task's waker, and then drops it. Calls never yield to `now_or_never`.
+async fn poll_once<F: Future>(call: F) -> Option<F::Output> {
+    let mut call = pin!(call);
+    match poll_fn(|context| Poll::Ready(call.as_mut().poll(context))).await {
+        Poll::Ready(output) => Some(output),
+        Poll::Pending => None,
+    }
+}
+
+/// Runs `calls` in tokio's `block_on`, on another thread, so that the test fails if they hang.
+fn assert_returns(calls: impl AsyncFnOnce() + Send + 'static) {
+    let thread = thread::spawn(|| Runtime::new().unwrap().block_on(calls()));
+    eventually_blocking("the calls have returned", || thread.is_finished());
+    thread.join().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -201,14 +219,15 @@ async fn guards_leases_and_the_outputs_of_jobs_are_returned_without_budget() {
     let campaign = locker.mutex("leader").campaign();
     let term = campaign.elected().await.unwrap();
     use_up_budget().await;
-    assert_eq!(lock.run(async |_| 42).now_or_never().unwrap().unwrap(), 42);
-    let output = term.run_until_ended(async { 42 }).now_or_never();
-    assert_eq!(output.unwrap(), Some(42));
-    let guard = lock.lock().now_or_never().unwrap().unwrap();
-    let output = guard.run_until_lost(async { 42 }).now_or_never();
+    let output = poll_once(lock.run(async |_| 42)).await;
     assert_eq!(output.unwrap().unwrap(), 42);
-    let lease = guard.into_lease().now_or_never().unwrap().unwrap();
-    let _adopted = locker.adopt(lease).now_or_never().unwrap().unwrap();
+    let output = poll_once(term.run_until_ended(async { 42 })).await;
+    assert_eq!(output.unwrap(), Some(42));
+    let guard = poll_once(lock.lock()).await.unwrap().unwrap();
+    let output = poll_once(guard.run_until_lost(async { 42 })).await;
+    assert_eq!(output.unwrap().unwrap(), 42);
+    let lease = poll_once(guard.into_lease()).await.unwrap().unwrap();
+    let _adopted = poll_once(locker.adopt(lease)).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -216,7 +235,7 @@ async fn close_takes_effect_in_its_first_poll_without_budget() {
     let locker = Locker::in_memory();
     let guard = locker.mutex("job").lock().await.unwrap();
     use_up_budget().await;
-    poll_pending(&mut Box::pin(locker.close(DEADLINE)));
+    assert!(poll_once(locker.close(DEADLINE)).await.is_none());
     until_lost(&guard).await;
 }
 
@@ -230,9 +249,9 @@ async fn a_watch_that_is_cancelled_while_it_yields_loses_no_change_and_no_error(
         // The clock is paused, so this ends once the watch has its news.
         sleep(TTL).await;
         use_up_budget().await;
-        poll_pending(&mut Box::pin(watch.changed()));
+        assert!(poll_once(watch.changed()).await.is_none());
         yield_now().await;
-        let next = watch.changed().now_or_never();
+        let next = poll_once(watch.changed()).await;
         next.expect("the cancelled call must leave its result to the next call")
     };
     let _guard = lock.lock().await.unwrap();
@@ -254,8 +273,8 @@ async fn calls_that_have_to_wait_use_no_budget() {
     let (mut watch, campaign) = (lock.watch(), lock.campaign());
     watch.changed().await.unwrap();
     for _ in 0..MANY {
-        assert!(watch.changed().now_or_never().is_none());
-        assert!(campaign.elected().now_or_never().is_none());
+        assert!(poll_once(watch.changed()).await.is_none());
+        assert!(poll_once(campaign.elected()).await.is_none());
     }
     assert!(coop::has_budget_remaining());
 }
@@ -264,7 +283,7 @@ async fn calls_that_have_to_wait_use_no_budget() {
 fn refused_blocking_calls_return_in_one_poll_of_a_tokio_task() {
     let server = Server::start();
     let locker = blocking::Locker::connect(server.url()).unwrap();
-    let calls = async move {
+    assert_returns(async move || {
         let lock = locker.mutex("job");
         let _guard = lock.lock().unwrap();
         let (mut watch, campaign) = (lock.watch(), lock.campaign());
@@ -276,12 +295,50 @@ fn refused_blocking_calls_return_in_one_poll_of_a_tokio_task() {
         for _ in 0..MANY {
             assert!(watch.changed().is_err() && campaign.elected().is_err());
         }
-    };
-    // Use another thread, so that the test fails if the task hangs.
-    let thread = thread::spawn(|| {
-        let runtime = Builder::new_current_thread().build().unwrap();
-        runtime.block_on(runtime.spawn(calls))
     });
-    eventually_blocking("the calls have returned", || thread.is_finished());
-    thread.join().unwrap().unwrap();
+}
+
+/// Such an executor blocks the task, so tokio cannot refill the budget or deliver a deferred wake-up.
+#[test]
+fn another_executor_can_poll_for_a_lock_inside_a_tokio_task() {
+    let server = Server::start();
+    let url = server.url();
+    assert_returns(async move || {
+        for locker in [Locker::connect(url).await.unwrap(), Locker::in_memory()] {
+            let lock = locker.mutex("job");
+            let guard = lock.lock().await.unwrap();
+            yield_now().await;
+            for _ in 0..MANY {
+                assert!(block_on(lock.try_lock()).unwrap().is_none());
+            }
+            block_on(async {
+                guard.unlock().await.unwrap();
+                let guard = lock.lock().await.unwrap();
+                guard.renew().await.unwrap();
+                assert_eq!(lock.watch().changed().await.unwrap().holders.len(), 1);
+                let lease = guard.into_lease().await.unwrap();
+                locker.adopt(lease).await.unwrap().unlock().await.unwrap();
+                let campaign = lock.campaign();
+                for _ in 0..2 {
+                    campaign.elected().await.unwrap();
+                }
+                campaign.resign().await.unwrap();
+                locker.close(DEADLINE).await.unwrap();
+            });
+        }
+    });
+}
+
+#[tokio::test]
+async fn now_or_never_gets_every_immediate_result_and_uses_no_budget() {
+    let locker = Locker::in_memory();
+    let lock = locker.mutex("job");
+    let _guard = lock.lock().await.unwrap();
+    let mut invalid = Locker::in_memory().mutex("").watch();
+    for _ in 0..MANY {
+        assert!(lock.try_lock().now_or_never().is_some());
+        assert!(lock.holder().now_or_never().is_some());
+        assert!(invalid.changed().now_or_never().is_some());
+    }
+    assert!(coop::has_budget_remaining());
 }
