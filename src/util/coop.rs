@@ -1,5 +1,5 @@
 //! Takes part in tokio's cooperative scheduling, so that a loop of calls that return immediately
-//! cannot keep the other tasks from running. Such a call yields once the task's budget is used up.
+//! cannot keep the other tasks from running. Such a call yields when the task's budget runs low.
 //!
 //! Calls that consume a guard, such as `unlock`, do not take part, because no loop can repeat them
 //! without acquiring the lock again.
@@ -12,29 +12,36 @@ use std::future::ready;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
-use tokio::task::coop::{has_budget_remaining, poll_proceed, unconstrained};
+use tokio::task::coop::{RestoreOnPending, has_budget_remaining, poll_proceed, unconstrained};
 
 use crate::util::precompiled::Precompiled;
 
-/// Runs `call`, and consumes a unit of the task's budget if it completes in its first poll. That poll
-/// always starts the call.
+/// How many of a task's 128 units of budget a request leaves to others, such as a holder in the same
+/// `join!`. Without any, none of tokio's primitives makes progress.
+const RESERVE: u8 = 64;
+
+/// Runs a request, and consumes a unit of the task's budget if it completes in its first poll. That
+/// poll always starts the request. Yields instead if only the [`RESERVE`] is left.
 ///
-/// The output is lost if the call is cancelled while it yields. A call that returns a guard or a
-/// job's output therefore uses [`consume_budget`] instead, and only if it has none to return.
+/// The output is lost if the call is cancelled while it yields. A call that returns a guard therefore
+/// uses [`consume_spare_budget`] instead, and only if it has none to return.
 pub(crate) fn budgeted<F: Future>(call: F) -> Budgeted<F> {
-    Budgeted {
-        call,
-        has_waited: false,
-        held_back: None,
-    }
+    Budgeted::new(call, RESERVE)
 }
 
-/// Like [`budgeted`], but yields before it starts `call`, so that cancelling it loses nothing.
-pub(crate) async fn budgeted_upfront<F: Future>(call: F) -> F::Output {
+/// Consumes a unit of the task's budget, or yields once if only the [`RESERVE`] is left.
+#[inline(never)]
+pub(crate) fn consume_spare_budget() -> impl Future<Output = ()> + Send {
+    Precompiled::new(budgeted(ready(())))
+}
+
+/// Waits for an event, and then consumes a unit of the task's budget. If there is none, it yields
+/// before it starts to wait, so that cancelling it loses nothing.
+pub(crate) async fn budgeted_upfront<F: Future>(event: F) -> F::Output {
     if !has_budget_remaining() {
         consume_budget().await;
     }
-    let output = unconstrained(call).await;
+    let output = unconstrained(event).await;
     if has_budget_remaining() {
         consume_budget().await;
     }
@@ -42,9 +49,12 @@ pub(crate) async fn budgeted_upfront<F: Future>(call: F) -> F::Output {
 }
 
 /// Consumes a unit of the task's budget, or yields once if there is none.
+///
+/// This is for calls that report an event, such as a loss. If they left a reserve, a biased `select!`
+/// would go on to its next branch while they yield. Without any budget, it yields too.
 #[inline(never)]
 pub(crate) fn consume_budget() -> impl Future<Output = ()> + Send {
-    Precompiled::new(budgeted(ready(())))
+    Precompiled::new(Budgeted::new(ready(()), 0))
 }
 
 pin_project_lite::pin_project! {
@@ -52,9 +62,21 @@ pin_project_lite::pin_project! {
     pub(crate) struct Budgeted<F: Future> {
         #[pin]
         call: F,
+        reserve: u8,
         has_waited: bool,
         // Boxed to keep the future small, since most calls never yield here.
         held_back: Option<Box<F::Output>>,
+    }
+}
+
+impl<F: Future> Budgeted<F> {
+    fn new(call: F, reserve: u8) -> Self {
+        Self {
+            call,
+            reserve,
+            has_waited: false,
+            held_back: None,
+        }
     }
 }
 
@@ -69,7 +91,7 @@ impl<F: Future> Future for Budgeted<F> {
         let poll = pin!(unconstrained(this.call)).poll(context);
         *this.has_waited |= poll.is_pending();
         let output = ready!(poll);
-        if *this.has_waited || !must_yield(context) {
+        if *this.has_waited || !must_yield(context, *this.reserve) {
             return Poll::Ready(output);
         }
         *this.held_back = Some(Box::new(output));
@@ -78,18 +100,35 @@ impl<F: Future> Future for Budgeted<F> {
     }
 }
 
-/// Consumes a unit of the task's budget, or returns `true` if there is none.
-fn must_yield(context: &mut Context<'_>) -> bool {
-    // A no-op waker, such as that of `now_or_never`, has no data. Its caller would not let another
-    // task run if we yielded, and would only lose the result.
+/// Consumes a unit of the task's budget, or returns `true` if no more than `reserve` units are left.
+fn must_yield(context: &mut Context<'_>, reserve: u8) -> bool {
+    // We take a waker without data for a no-op waker, such as that of `now_or_never`. Its caller
+    // would not let another task run if we yielded, and would only lose the result.
     if context.waker().data().is_null() {
         return false;
     }
+    // tokio does not tell how much is left, so we take the reserve too. Dropping the first unit that
+    // we took restores the budget to what it was.
+    let first = take_unit(context);
+    let has_spare = first.is_some()
+        && (0..reserve).all(|_| {
+            take_unit(context)
+                .inspect(|unit| unit.made_progress())
+                .is_some()
+        });
+    drop(first);
+    if has_spare && let Some(unit) = take_unit(context) {
+        unit.made_progress();
+    }
+    !has_spare
+}
+
+fn take_unit(context: &mut Context<'_>) -> Option<RestoreOnPending> {
     // Check first, because `poll_proceed` would schedule a second wake-up.
-    !has_budget_remaining()
-        || poll_proceed(context)
-            .map(|unit| unit.made_progress())
-            .is_pending()
+    match has_budget_remaining().then(|| poll_proceed(context))? {
+        Poll::Ready(unit) => Some(unit),
+        Poll::Pending => None,
+    }
 }
 
 #[cfg(test)]

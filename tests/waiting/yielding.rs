@@ -1,8 +1,7 @@
-//! A loop of calls that return immediately lets other tasks run, as it does with tokio's own
-//! primitives.
+//! A loop of calls that return immediately lets other tasks run.
 
 use std::cell::Cell;
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,10 +10,13 @@ use std::thread;
 use std::time::Duration;
 
 use futures_executor::block_on;
-use futures_util::FutureExt;
+use futures_util::future::join;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use redlease::{Error, InMemory, Locker, blocking};
 use testkit::{DEADLINE, Server, eventually, eventually_blocking};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
+use tokio::sync::Mutex;
 use tokio::task::{coop, yield_now};
 use tokio::time::sleep;
 
@@ -68,9 +70,10 @@ async fn poll_once<F: Future>(call: F) -> Option<F::Output> {
     }
 }
 
-/// Runs `calls` in tokio's `block_on`, on another thread, so that the test fails if they hang.
-fn assert_returns(calls: impl AsyncFnOnce() + Send + 'static) {
-    let thread = thread::spawn(|| Runtime::new().unwrap().block_on(calls()));
+/// Runs `calls` on another thread, so that the test fails if they hang.
+fn assert_returns(mut runtime: Builder, calls: impl AsyncFnOnce() + Send + 'static) {
+    let runtime = runtime.enable_all().build().unwrap();
+    let thread = thread::spawn(move || runtime.block_on(calls()));
     eventually_blocking("the calls have returned", || thread.is_finished());
     thread.join().unwrap();
 }
@@ -95,6 +98,30 @@ async fn two_tasks_on_one_worker_take_turns_by_polling_with_try_lock() {
             done(task).await;
         }
     }
+}
+
+/// They share one budget, and the holder cannot finish its sleep without any.
+#[tokio::test]
+async fn two_futures_of_one_task_take_turns_by_polling_with_try_lock() {
+    let lock = Locker::in_memory().mutex("job");
+    let take_turn = async || {
+        let _guard = loop {
+            if let Some(guard) = lock.try_lock().await.unwrap() {
+                break guard;
+            }
+            count_call("try_lock");
+        };
+        sleep(Duration::from_millis(5)).await;
+    };
+    let after_the_other = async {
+        yield_now().await;
+        take_turn().await;
+    };
+    let joined = counting_calls(join(after_the_other, take_turn()));
+    within(DEADLINE, "joined futures take turns", joined).await;
+    let unordered = FuturesUnordered::from_iter([take_turn(), take_turn()]);
+    let unordered = counting_calls(unordered.count());
+    within(DEADLINE, "unordered futures take turns", unordered).await;
 }
 
 #[test]
@@ -151,6 +178,20 @@ async fn calls_on_a_lost_guard_or_an_ended_term_yield() {
         term.commit::<()>(&pipeline),
         term.run_until_ended(async {}),
     );
+}
+
+#[tokio::test]
+async fn a_biased_select_takes_no_step_while_a_call_on_a_lost_guard_yields() {
+    let lock = Locker::in_memory().mutex("job");
+    let guard = lock.lock().await.unwrap();
+    lock.force_release().await.unwrap();
+    for _ in 0..MANY {
+        tokio::select! {
+            biased;
+            ended = guard.run_until_lost(pending::<()>()) => assert!(ended.is_err()),
+            () = async {} => panic!("the loss should come first"),
+        }
+    }
 }
 
 #[tokio::test]
@@ -283,7 +324,7 @@ async fn calls_that_have_to_wait_use_no_budget() {
 fn refused_blocking_calls_return_in_one_poll_of_a_tokio_task() {
     let server = Server::start();
     let locker = blocking::Locker::connect(server.url()).unwrap();
-    assert_returns(async move || {
+    assert_returns(Builder::new_current_thread(), async move || {
         let lock = locker.mutex("job");
         let _guard = lock.lock().unwrap();
         let (mut watch, campaign) = (lock.watch(), lock.campaign());
@@ -301,17 +342,31 @@ fn refused_blocking_calls_return_in_one_poll_of_a_tokio_task() {
 /// Such an executor blocks the task, so tokio cannot refill the budget or deliver a deferred wake-up.
 #[test]
 fn another_executor_can_poll_for_a_lock_inside_a_tokio_task() {
+    assert_returns(Builder::new_current_thread(), async || {
+        let lock = Locker::in_memory().mutex("job");
+        let _guard = lock.lock().await.unwrap();
+        block_on(async {
+            for _ in 0..MANY {
+                assert!(lock.try_lock().await.unwrap().is_none());
+                assert!(lock.holder().await.unwrap().is_some());
+            }
+            // The caller's own tokio primitives need what is left of the budget.
+            drop(Mutex::new(()).lock().await);
+        });
+    });
+}
+
+#[test]
+fn calls_under_another_executor_complete_without_budget() {
     let server = Server::start();
     let url = server.url();
-    assert_returns(async move || {
+    assert_returns(Builder::new_multi_thread(), async move || {
         for locker in [Locker::connect(url).await.unwrap(), Locker::in_memory()] {
             let lock = locker.mutex("job");
             let guard = lock.lock().await.unwrap();
-            yield_now().await;
-            for _ in 0..MANY {
-                assert!(block_on(lock.try_lock()).unwrap().is_none());
-            }
+            use_up_budget().await;
             block_on(async {
+                assert!(lock.try_lock().await.unwrap().is_none());
                 guard.unlock().await.unwrap();
                 let guard = lock.lock().await.unwrap();
                 guard.renew().await.unwrap();
