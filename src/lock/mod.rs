@@ -31,7 +31,7 @@ use crate::types::kind::Kind;
 use crate::types::options::{CheckedOptions, Options, clamp_timeout, default_renew_every};
 use crate::types::value::Owner;
 use crate::util::abbreviate::Abbreviated;
-use crate::util::coop::budgeted;
+use crate::util::coop::budgeted_with_reserve;
 use crate::util::fork::PerProcess;
 use crate::watchdog::{CoreHandle, OwnedLock};
 
@@ -851,7 +851,7 @@ impl Lock {
 
     /// Fetches the holders and waiters of every key from the backend.
     fn query_holders(&self) -> BoxFuture<'_, Result<Holders, Error>> {
-        Box::pin(budgeted(async move {
+        Box::pin(budgeted_with_reserve(async move {
             self.checked_options()?;
             let timeout = self.handle.settings.command_timeout;
             let backend = &self.handle.backend;
@@ -869,7 +869,7 @@ impl Lock {
 
     /// Forcibly releases every key. Returns `true` if any of them had a holder.
     fn force_release_keys(&self) -> BoxFuture<'_, Result<bool, Error>> {
-        Box::pin(budgeted(async move {
+        Box::pin(budgeted_with_reserve(async move {
             self.checked_options()?;
             let keys = self.all_keys().iter();
             let requests = keys.map(|key| self.handle.force_release(key, self.kind));
@@ -879,7 +879,7 @@ impl Lock {
 
     /// Forcibly releases every key that `owner` holds. Returns `true` if there was any.
     fn force_release_keys_of<'a>(&'a self, owner: &'a str) -> BoxFuture<'a, Result<bool, Error>> {
-        Box::pin(budgeted(async move {
+        Box::pin(budgeted_with_reserve(async move {
             self.checked_options()?;
             Owner::new(owner.to_owned()).check()?;
             let keys = self.all_keys().iter();

@@ -16,23 +16,25 @@ use tokio::task::coop::{RestoreOnPending, has_budget_remaining, poll_proceed, un
 
 use crate::util::precompiled::Precompiled;
 
-/// How many of a task's 128 units of budget a request leaves to others, such as a holder in the same
-/// `join!`. Without any, none of tokio's primitives makes progress.
+/// How many of a task's 128 units of budget a call leaves to the rest of the task, such as a holder in
+/// the same `join!`. Without any, none of tokio's primitives makes progress.
+///
+/// Calls that report a loss, a change or a term leave no reserve. Otherwise, a biased `tokio::select!`
+/// would go on to its next branch while they yield. It only stops once the budget is used up.
 const RESERVE: u8 = 64;
 
-/// Runs a request, and consumes a unit of the task's budget if it completes in its first poll. That
-/// poll always starts the request. Yields instead if only the [`RESERVE`] is left.
+/// Runs `call`, and consumes a unit of the task's budget if it completes in its first poll. That poll
+/// always starts the call.
 ///
-/// The output is lost if the call is cancelled while it yields. A call that returns a guard therefore
-/// uses [`consume_spare_budget`] instead, and only if it has none to return.
+/// The output is lost if the call is cancelled while it yields. A call that returns a guard or a
+/// job's output therefore only consumes a unit if it has none to return.
 pub(crate) fn budgeted<F: Future>(call: F) -> Budgeted<F> {
-    Budgeted::new(call, RESERVE)
+    Budgeted::new(call, 0)
 }
 
-/// Consumes a unit of the task's budget, or yields once if only the [`RESERVE`] is left.
-#[inline(never)]
-pub(crate) fn consume_spare_budget() -> impl Future<Output = ()> + Send {
-    Precompiled::new(budgeted(ready(())))
+/// Like [`budgeted`], but already yields when only the [`RESERVE`] is left.
+pub(crate) fn budgeted_with_reserve<F: Future>(call: F) -> Budgeted<F> {
+    Budgeted::new(call, RESERVE)
 }
 
 /// Waits for an event, and then consumes a unit of the task's budget. If there is none, it yields
@@ -49,12 +51,15 @@ pub(crate) async fn budgeted_upfront<F: Future>(event: F) -> F::Output {
 }
 
 /// Consumes a unit of the task's budget, or yields once if there is none.
-///
-/// This is for calls that report an event, such as a loss. If they left a reserve, a biased `select!`
-/// would go on to its next branch while they yield. Without any budget, it yields too.
 #[inline(never)]
 pub(crate) fn consume_budget() -> impl Future<Output = ()> + Send {
-    Precompiled::new(Budgeted::new(ready(()), 0))
+    Precompiled::new(budgeted(ready(())))
+}
+
+/// Like [`consume_budget`], but already yields when only the [`RESERVE`] is left.
+#[inline(never)]
+pub(crate) fn consume_budget_with_reserve() -> impl Future<Output = ()> + Send {
+    Precompiled::new(budgeted_with_reserve(ready(())))
 }
 
 pin_project_lite::pin_project! {

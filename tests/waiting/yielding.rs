@@ -182,16 +182,31 @@ async fn calls_on_a_lost_guard_or_an_ended_term_yield() {
 
 #[tokio::test]
 async fn a_biased_select_takes_no_step_while_a_call_on_a_lost_guard_yields() {
-    let lock = Locker::in_memory().mutex("job");
-    let guard = lock.lock().await.unwrap();
-    lock.force_release().await.unwrap();
-    for _ in 0..MANY {
-        tokio::select! {
-            biased;
-            ended = guard.run_until_lost(pending::<()>()) => assert!(ended.is_err()),
-            () = async {} => panic!("the loss should come first"),
+    async fn assert_comes_first<F: Future>(call: impl Fn() -> F) {
+        for _ in 0..MANY {
+            tokio::select! {
+                biased;
+                _ = call() => {}
+                () = async {} => panic!("the loss should come first"),
+            }
         }
     }
+    let locker = Locker::in_memory();
+    let lock = locker.writer("job");
+    let guard = lock.lock().await.unwrap();
+    lock.force_release().await.unwrap();
+    let campaign = locker.mutex("leader").campaign();
+    let term = campaign.elected().await.unwrap();
+    campaign.resign().await.unwrap();
+    let pipeline = redis::pipe();
+    assert_comes_first(|| guard.run_until_lost(pending::<()>())).await;
+    assert_comes_first(|| guard.renew()).await;
+    assert_comes_first(|| guard.extend(TTL)).await;
+    assert_comes_first(|| guard.downgrade()).await;
+    assert_comes_first(|| guard.commit::<()>(&pipeline)).await;
+    assert_comes_first(|| term.run_until_ended(pending::<()>())).await;
+    assert_comes_first(|| term.renew()).await;
+    assert_comes_first(|| term.commit::<()>(&pipeline)).await;
 }
 
 #[tokio::test]
@@ -303,6 +318,21 @@ async fn a_watch_that_is_cancelled_while_it_yields_loses_no_change_and_no_error(
         matches!(outage, Err(Error::Unavailable { .. })),
         "{outage:?}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_does_not_hold_back_a_change_while_any_budget_is_left() {
+    let lock = Locker::in_memory().mutex("job");
+    let mut watch = lock.watch();
+    watch.changed().await.unwrap();
+    let _guard = lock.lock().await.unwrap();
+    sleep(TTL).await;
+    // tokio's budget is 128 units.
+    for _ in 0..120 {
+        coop::consume_budget().await;
+    }
+    let changed = poll_once(watch.changed()).await;
+    assert_eq!(changed.unwrap().unwrap().holders.len(), 1);
 }
 
 /// Otherwise, a task that checks many watches in turn would never reach the last ones.
