@@ -18,7 +18,7 @@ use crate::error::{Cause, Error, Lost, LostReason};
 use crate::lease::Lease;
 use crate::lease::text::LeaseText;
 use crate::types::options::clamp_timeout;
-use crate::util::coop::{budgeted, consume_budget};
+use crate::util::coop::consume_budget;
 use crate::watchdog::{CoreHandle, GuardLifetime, OwnedLock};
 
 /// An RAII guard for a held lock. The lock is released when the guard is dropped.
@@ -422,7 +422,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn renew(&self) -> Result<(), Error> {
-        budgeted(self.lock.renew()).await
+        self.lock.lease().budgeted(self.lock.renew()).await
     }
 
     /// Extends the lease so that it lasts for at least `time` from now, even if that is longer than
@@ -477,7 +477,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn extend(&self, time: Duration) -> Result<(), Error> {
-        budgeted(self.lock.extend(time)).await
+        self.lock.lease().budgeted(self.lock.extend(time)).await
     }
 
     /// Atomically downgrades a write lock to a read lock, and resets the lease to its full TTL.
@@ -519,7 +519,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn downgrade(&self) -> Result<(), Error> {
-        budgeted(self.lock.downgrade()).await
+        self.lock.lease().budgeted(self.lock.downgrade()).await
     }
 
     /// Runs a future until it completes or the lease is lost, whichever happens first.
@@ -564,7 +564,9 @@ impl LockGuard {
         if let Some(output) = lease.run_job(pin!(future), lease.token()).await {
             return Ok(output);
         }
-        consume_budget().await;
+        if !lease.tell_of_loss() {
+            consume_budget().await;
+        }
         self.ensure_held()?;
         unreachable!("the token is only cancelled when the lease is lost")
     }
@@ -872,7 +874,11 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
-        let replies = budgeted(self.lock.commit(pipeline)).await?;
+        let replies = self
+            .lock
+            .lease()
+            .budgeted(self.lock.commit(pipeline))
+            .await?;
         convert_replies(self.lock.name(), pipeline, replies)
     }
 }

@@ -17,6 +17,7 @@
 //! * **L5** In a forked child, every lease is lost and its token is cancelled. We detect this
 //!   without locking a mutex, because another thread may have held it when the process forked.
 
+mod budget;
 #[cfg(all(test, redlease_loom))]
 mod models;
 mod signal;
@@ -32,6 +33,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Cause, Lost, LostReason};
+use crate::lease::budget::LastTold;
 use crate::lease::signal::{Signal, cancelled_token};
 use crate::types::key::Key;
 use crate::util::clock::{Clock, Moment};
@@ -54,6 +56,7 @@ pub(crate) struct Lease {
     max_hold_deadline: Moment,
     /// Whether the holder released the lease before it was lost.
     is_released: AtomicBool,
+    last_told: LastTold,
     process: Process,
     end_state: Mutex<EndState>,
 }
@@ -84,6 +87,7 @@ impl Lease {
             deadline: AtomicU64::new(deadline.min(max_hold_deadline).nanos()),
             max_hold_deadline,
             is_released: AtomicBool::new(false),
+            last_told: LastTold::default(),
             process: Process::current(),
             end_state: Mutex::default(),
         }

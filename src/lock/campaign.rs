@@ -24,7 +24,7 @@ use crate::telemetry::events::{Span, emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
-use crate::util::coop::{budgeted, budgeted_upfront, consume_budget};
+use crate::util::coop::{budgeted_upfront, budgeted_with_reserve, consume_budget};
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
 use crate::util::precompiled::Precompiled;
@@ -450,7 +450,7 @@ impl Campaign {
     /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
     /// enabled.
     pub async fn resign(self) -> Result<(), Error> {
-        budgeted(self.stop_and_unlock()).await
+        budgeted_with_reserve(self.stop_and_unlock()).await
     }
 
     async fn stop_and_unlock(mut self) -> Result<(), Error> {
@@ -622,7 +622,9 @@ impl Term {
         if let Some(output) = self.lease.run_job(pin!(future), self.ended()).await {
             return Some(output);
         }
-        consume_budget().await;
+        if !self.lease.tell_of_loss() {
+            consume_budget().await;
+        }
         None
     }
 
@@ -646,11 +648,11 @@ impl Term {
     /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
     /// enabled.
     pub async fn renew(&self) -> Result<(), Error> {
-        budgeted(async {
+        let renewal = async {
             let outcome = self.with_guard(|guard| guard.lock.renew())?.await;
             self.with_guard(|_| outcome)?
-        })
-        .await
+        };
+        self.lease.budgeted(renewal).await
     }
 
     /// Runs a Redis pipeline, but only if this term still holds the lock. See [`LockGuard::commit`]
@@ -674,7 +676,8 @@ impl Term {
     /// enabled.
     pub async fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
         let commit = async { self.with_guard(|guard| guard.lock.commit(pipeline))?.await };
-        convert_replies(self.lease.key().name(), pipeline, budgeted(commit).await?)
+        let replies = self.lease.budgeted(commit).await?;
+        convert_replies(self.lease.key().name(), pipeline, replies)
     }
 
     /// Calls `begin` with this term's guard, unless the term has ended. `begin` must not block,

@@ -23,18 +23,21 @@ use crate::util::precompiled::Precompiled;
 /// would go on to its next branch while they yield. It only stops once the budget is used up.
 const RESERVE: u8 = 64;
 
-/// Runs `call`, and consumes a unit of the task's budget if it completes in its first poll. That poll
-/// always starts the call.
+/// Runs `call`, and consumes a unit of the task's budget if it completes in its first poll, unless its
+/// output `is_exempt`. That poll always starts the call.
 ///
 /// The output is lost if the call is cancelled while it yields. A call that returns a guard or a
 /// job's output therefore only consumes a unit if it has none to return.
-pub(crate) fn budgeted<F: Future>(call: F) -> Budgeted<F> {
-    Budgeted::new(call, 0)
+pub(crate) fn budgeted_unless<F: Future>(
+    call: F,
+    is_exempt: impl Fn(&F::Output) -> bool,
+) -> impl Future<Output = F::Output> {
+    Budgeted::new(call, 0, is_exempt)
 }
 
-/// Like [`budgeted`], but already yields when only the [`RESERVE`] is left.
-pub(crate) fn budgeted_with_reserve<F: Future>(call: F) -> Budgeted<F> {
-    Budgeted::new(call, RESERVE)
+/// Like [`budgeted_unless`], but exempts nothing, and already yields when only the [`RESERVE`] is left.
+pub(crate) fn budgeted_with_reserve<F: Future>(call: F) -> impl Future<Output = F::Output> {
+    Budgeted::new(call, RESERVE, |_: &F::Output| false)
 }
 
 /// Waits for an event, and then consumes a unit of the task's budget. If there is none, it yields
@@ -53,7 +56,7 @@ pub(crate) async fn budgeted_upfront<F: Future>(event: F) -> F::Output {
 /// Consumes a unit of the task's budget, or yields once if there is none.
 #[inline(never)]
 pub(crate) fn consume_budget() -> impl Future<Output = ()> + Send {
-    Precompiled::new(budgeted(ready(())))
+    Precompiled::new(budgeted_unless(ready(()), |()| false))
 }
 
 /// Like [`consume_budget`], but already yields when only the [`RESERVE`] is left.
@@ -63,29 +66,30 @@ pub(crate) fn consume_budget_with_reserve() -> impl Future<Output = ()> + Send {
 }
 
 pin_project_lite::pin_project! {
-    /// The future that [`budgeted`] returns.
-    pub(crate) struct Budgeted<F: Future> {
+    struct Budgeted<F: Future, E> {
         #[pin]
         call: F,
         reserve: u8,
+        is_exempt: E,
         has_waited: bool,
         // Boxed to keep the future small, since most calls never yield here.
         held_back: Option<Box<F::Output>>,
     }
 }
 
-impl<F: Future> Budgeted<F> {
-    fn new(call: F, reserve: u8) -> Self {
+impl<F: Future, E> Budgeted<F, E> {
+    fn new(call: F, reserve: u8, is_exempt: E) -> Self {
         Self {
             call,
             reserve,
+            is_exempt,
             has_waited: false,
             held_back: None,
         }
     }
 }
 
-impl<F: Future> Future for Budgeted<F> {
+impl<F: Future, E: Fn(&F::Output) -> bool> Future for Budgeted<F, E> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
@@ -96,7 +100,7 @@ impl<F: Future> Future for Budgeted<F> {
         let poll = pin!(unconstrained(this.call)).poll(context);
         *this.has_waited |= poll.is_pending();
         let output = ready!(poll);
-        if *this.has_waited || !must_yield(context, *this.reserve) {
+        if *this.has_waited || (this.is_exempt)(&output) || !must_yield(context, *this.reserve) {
             return Poll::Ready(output);
         }
         *this.held_back = Some(Box::new(output));
@@ -146,7 +150,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_that_has_waited_uses_no_budget() {
-        let mut call = pin!(budgeted(yield_now()));
+        let mut call = pin!(budgeted_with_reserve(yield_now()));
         let mut poll = async || poll_fn(|context| Poll::Ready(call.as_mut().poll(context))).await;
         assert!(poll().await.is_pending());
         while has_budget_remaining() {

@@ -10,10 +10,10 @@ use std::thread;
 use std::time::Duration;
 
 use futures_executor::block_on;
-use futures_util::future::join;
+use futures_util::future::{join, lazy, try_join};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use redlease::{Error, InMemory, Locker, blocking};
+use redlease::{Error, InMemory, LockGuard, Locker, Term, blocking};
 use testkit::{DEADLINE, Server, eventually, eventually_blocking};
 use tokio::runtime::Builder;
 use tokio::sync::Mutex;
@@ -207,6 +207,46 @@ async fn a_biased_select_takes_no_step_while_a_call_on_a_lost_guard_yields() {
     assert_comes_first(|| term.run_until_ended(pending::<()>())).await;
     assert_comes_first(|| term.renew()).await;
     assert_comes_first(|| term.commit::<()>(&pipeline)).await;
+}
+
+/// Unlike `tokio::select!`, `try_join` would go on to poll its other future if the call yielded.
+#[tokio::test]
+async fn every_task_learns_of_a_loss_immediately_even_without_budget() {
+    async fn report(call: usize, guard: &LockGuard, term: &Term) -> Result<(), Error> {
+        let pipeline = redis::pipe();
+        match call {
+            0 => Ok(guard.run_until_lost(pending()).await?),
+            1 => guard.renew().await,
+            2 => guard.extend(TTL).await,
+            3 => guard.downgrade().await,
+            4 => guard.commit(&pipeline).await,
+            5 => term.renew().await,
+            6 => term.commit(&pipeline).await,
+            _ => {
+                term.run_until_ended(pending::<()>()).await;
+                Ok(guard.ensure_held()?)
+            }
+        }
+    }
+    let server = Server::start();
+    let locker = connect(&server).await;
+    let lock = locker.writer("job");
+    let guard = Arc::new(lock.lock().await.unwrap());
+    lock.force_release().await.unwrap();
+    guard.renew().await.unwrap_err();
+    let campaign = locker.mutex("leader").campaign();
+    let term = campaign.elected().await.unwrap();
+    campaign.resign().await.unwrap();
+    for call in 0..8 {
+        let (guard, term) = (Arc::clone(&guard), term.clone());
+        done(tokio::spawn(async move {
+            let step = lazy(|_| -> Result<(), Error> { panic!("call {call} should fail first") });
+            use_up_budget().await;
+            let outcome = try_join(report(call, &guard, &term), step).await;
+            assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+        }))
+        .await;
+    }
 }
 
 #[tokio::test]
