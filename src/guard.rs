@@ -564,7 +564,7 @@ impl LockGuard {
         if let Some(output) = lease.run_job(pin!(future), lease.token()).await {
             return Ok(output);
         }
-        if !lease.tell_of_loss() {
+        if !lease.exempt_failure() {
             consume_budget().await;
         }
         self.ensure_held()?;

@@ -1,36 +1,37 @@
 //! How the calls on a guard or a term take part in tokio's cooperative scheduling.
 //!
-//! The first call that tells a task of a loss never yields, because `try_join!` would go on to poll
-//! the task's other futures. Only a task that keeps calling after that needs to yield.
+//! They only do so after they have failed [`MAX_FAILURES`] times. If a call yields before it reports a
+//! loss, `try_join!` or `select_biased!` polls the job's next step. A success could become outdated.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use crate::error::Error;
 use crate::lease::Lease;
 use crate::util::coop::budgeted_unless;
 
-/// A hash of the ID of the task that was last told of the loss, or zero. Unlike the ID, it needs no
-/// mutex, which a forked child could not lock (L5).
+/// High enough for many jobs that share a lease, or for a batch that skips its remaining items. An
+/// endless loop gets there within milliseconds.
+const MAX_FAILURES: u16 = u16::MAX;
+
+/// How many calls have failed, up to [`MAX_FAILURES`].
 #[derive(Debug, Default)]
-pub(super) struct LastTold(AtomicU32);
+pub(super) struct Failures(AtomicU16);
 
 impl Lease {
-    /// Runs `call` as [`budgeted_unless`] does, and exempts a loss that is news to the task.
+    /// Runs a call on the lease's guard or term.
     pub(crate) fn budgeted<T>(
         &self,
         call: impl Future<Output = Result<T, Error>>,
     ) -> impl Future<Output = Result<T, Error>> {
-        budgeted_unless(call, |output| {
-            matches!(output, Err(Error::Lost(_))) && self.tell_of_loss()
-        })
+        budgeted_unless(call, |output| output.is_ok() || self.exempt_failure())
     }
 
-    /// Records that the current task is being told of the loss. Returns `false` if it was also the
-    /// last task to be told.
-    pub(crate) fn tell_of_loss(&self) -> bool {
-        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(tokio::task::try_id());
-        let task = (hash as u32).max(1);
-        self.last_told.0.swap(task, Ordering::Relaxed) != task
+    /// Counts a failed call. Returns `false` if there have been too many, so that it must use the
+    /// task's budget.
+    pub(crate) fn exempt_failure(&self) -> bool {
+        let next = |count| (count < MAX_FAILURES).then(|| count + 1);
+        let failures = &self.failures.0;
+        let counted = failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        counted.is_ok()
     }
 }

@@ -33,7 +33,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Cause, Lost, LostReason};
-use crate::lease::budget::LastTold;
+use crate::lease::budget::Failures;
 use crate::lease::signal::{Signal, cancelled_token};
 use crate::types::key::Key;
 use crate::util::clock::{Clock, Moment};
@@ -56,7 +56,7 @@ pub(crate) struct Lease {
     max_hold_deadline: Moment,
     /// Whether the holder released the lease before it was lost.
     is_released: AtomicBool,
-    last_told: LastTold,
+    failures: Failures,
     process: Process,
     end_state: Mutex<EndState>,
 }
@@ -87,7 +87,7 @@ impl Lease {
             deadline: AtomicU64::new(deadline.min(max_hold_deadline).nanos()),
             max_hold_deadline,
             is_released: AtomicBool::new(false),
-            last_told: LastTold::default(),
+            failures: Failures::default(),
             process: Process::current(),
             end_state: Mutex::default(),
         }

@@ -24,7 +24,7 @@ use crate::telemetry::events::{Span, emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
-use crate::util::coop::{budgeted_upfront, budgeted_with_reserve, consume_budget};
+use crate::util::coop::{budgeted, budgeted_upfront, consume_budget};
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
 use crate::util::precompiled::Precompiled;
@@ -450,7 +450,7 @@ impl Campaign {
     /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
     /// enabled.
     pub async fn resign(self) -> Result<(), Error> {
-        budgeted_with_reserve(self.stop_and_unlock()).await
+        budgeted(self.stop_and_unlock()).await
     }
 
     async fn stop_and_unlock(mut self) -> Result<(), Error> {
@@ -622,7 +622,7 @@ impl Term {
         if let Some(output) = self.lease.run_job(pin!(future), self.ended()).await {
             return Some(output);
         }
-        if !self.lease.tell_of_loss() {
+        if !self.lease.exempt_failure() {
             consume_budget().await;
         }
         None

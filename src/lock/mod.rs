@@ -31,7 +31,7 @@ use crate::types::kind::Kind;
 use crate::types::options::{CheckedOptions, Options, clamp_timeout, default_renew_every};
 use crate::types::value::Owner;
 use crate::util::abbreviate::Abbreviated;
-use crate::util::coop::budgeted_with_reserve;
+use crate::util::coop::{budgeted, budgeted_unless};
 use crate::util::fork::PerProcess;
 use crate::watchdog::{CoreHandle, OwnedLock};
 
@@ -851,7 +851,7 @@ impl Lock {
 
     /// Fetches the holders and waiters of every key from the backend.
     fn query_holders(&self) -> BoxFuture<'_, Result<Holders, Error>> {
-        Box::pin(budgeted_with_reserve(async move {
+        Box::pin(budgeted(async move {
             self.checked_options()?;
             let timeout = self.handle.settings.command_timeout;
             let backend = &self.handle.backend;
@@ -869,23 +869,23 @@ impl Lock {
 
     /// Forcibly releases every key. Returns `true` if any of them had a holder.
     fn force_release_keys(&self) -> BoxFuture<'_, Result<bool, Error>> {
-        Box::pin(budgeted_with_reserve(async move {
+        budgeted_release(async move {
             self.checked_options()?;
             let keys = self.all_keys().iter();
             let requests = keys.map(|key| self.handle.force_release(key, self.kind));
             self.was_any_held(join_all(requests).await)
-        }))
+        })
     }
 
     /// Forcibly releases every key that `owner` holds. Returns `true` if there was any.
     fn force_release_keys_of<'a>(&'a self, owner: &'a str) -> BoxFuture<'a, Result<bool, Error>> {
-        Box::pin(budgeted_with_reserve(async move {
+        budgeted_release(async move {
             self.checked_options()?;
             Owner::new(owner.to_owned()).check()?;
             let keys = self.all_keys().iter();
             let requests = keys.map(|key| self.handle.force_release_owner(key, self.kind, owner));
             self.was_any_held(join_all(requests).await)
-        }))
+        })
     }
 
     /// Combines the per-key replies to a forced release.
@@ -944,6 +944,15 @@ impl Lock {
 /// Unwraps the guard from a call that waited indefinitely.
 pub(crate) fn acquired<G>(outcome: Result<Option<G>, Error>) -> Result<G, Error> {
     Ok(outcome?.expect("an unbounded wait does not end"))
+}
+
+/// Runs a forced release. One that removed a holder never yields, because cancelling would lose that.
+fn budgeted_release<'a>(
+    release: impl Future<Output = Result<bool, Error>> + Send + 'a,
+) -> BoxFuture<'a, Result<bool, Error>> {
+    Box::pin(budgeted_unless(release, |output| {
+        matches!(output, Ok(true))
+    }))
 }
 
 impl fmt::Debug for Lock {

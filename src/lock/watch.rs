@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::lock::Lock;
 use crate::table::{Reading, Subscription};
 use crate::types::holder::Holders;
-use crate::util::coop::budgeted_upfront;
+use crate::util::coop::budgeted_unless;
 use crate::util::precompiled::Precompiled;
 
 /// Watches a lock for changes to its holders.
@@ -134,7 +134,10 @@ impl Watch {
 
     #[inline(never)]
     fn changed_budgeted(&mut self) -> impl Future<Output = Result<Holders, Error>> + Send {
-        Precompiled::new(budgeted_upfront(self.next_change()))
+        // Any other result is only returned once, so no loop can repeat it, and cancelling would lose it.
+        Precompiled::new(budgeted_unless(self.next_change(), |output| {
+            !matches!(output, Err(Error::Closed { .. } | Error::Invalid { .. }))
+        }))
     }
 
     async fn next_change(&mut self) -> Result<Holders, Error> {

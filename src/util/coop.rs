@@ -16,28 +16,32 @@ use tokio::task::coop::{RestoreOnPending, has_budget_remaining, poll_proceed, un
 
 use crate::util::precompiled::Precompiled;
 
-/// How many of a task's 128 units of budget a call leaves to the rest of the task, such as a holder in
-/// the same `join!`. Without any, none of tokio's primitives makes progress.
+/// How many of a task's 128 units of budget a loop that polls a lock leaves to the rest of the task,
+/// such as a holder in the same `join!`. Without any, none of tokio's primitives makes progress.
 ///
-/// Calls that report a loss, a change or a term leave no reserve. Otherwise, a biased `tokio::select!`
-/// would go on to its next branch while they yield. It only stops once the budget is used up.
+/// An error or a term leaves no reserve. A biased `tokio::select!` goes on to its next branch
+/// while a call yields, unless the budget is used up, so it might never see that result.
 const RESERVE: u8 = 64;
 
-/// Runs `call`, and consumes a unit of the task's budget if it completes in its first poll, unless its
-/// output `is_exempt`. That poll always starts the call.
+/// Runs `call`, and consumes a unit of the task's budget if it completes in its first poll. If it
+/// succeeds, it leaves the [`RESERVE`].
 ///
-/// The output is lost if the call is cancelled while it yields. A call that returns a guard or a
-/// job's output therefore only consumes a unit if it has none to return.
+/// The call runs before it yields, so its output is lost if it is cancelled then. Don't use this for a
+/// call that returns a guard or a job's output.
+pub(crate) fn budgeted<T, E>(
+    call: impl Future<Output = Result<T, E>>,
+) -> impl Future<Output = Result<T, E>> {
+    Budgeted::new(call, |output| {
+        Some(if output.is_ok() { RESERVE } else { 0 })
+    })
+}
+
+/// Like [`budgeted`], but leaves no reserve, and uses no budget for an output that `is_exempt`.
 pub(crate) fn budgeted_unless<F: Future>(
     call: F,
     is_exempt: impl Fn(&F::Output) -> bool,
 ) -> impl Future<Output = F::Output> {
-    Budgeted::new(call, 0, is_exempt)
-}
-
-/// Like [`budgeted_unless`], but exempts nothing, and already yields when only the [`RESERVE`] is left.
-pub(crate) fn budgeted_with_reserve<F: Future>(call: F) -> impl Future<Output = F::Output> {
-    Budgeted::new(call, RESERVE, |_: &F::Output| false)
+    Budgeted::new(call, move |output| (!is_exempt(output)).then_some(0))
 }
 
 /// Waits for an event, and then consumes a unit of the task's budget. If there is none, it yields
@@ -56,40 +60,39 @@ pub(crate) async fn budgeted_upfront<F: Future>(event: F) -> F::Output {
 /// Consumes a unit of the task's budget, or yields once if there is none.
 #[inline(never)]
 pub(crate) fn consume_budget() -> impl Future<Output = ()> + Send {
-    Precompiled::new(budgeted_unless(ready(()), |()| false))
+    Precompiled::new(Budgeted::new(ready(()), |()| Some(0)))
 }
 
 /// Like [`consume_budget`], but already yields when only the [`RESERVE`] is left.
 #[inline(never)]
 pub(crate) fn consume_budget_with_reserve() -> impl Future<Output = ()> + Send {
-    Precompiled::new(budgeted_with_reserve(ready(())))
+    Precompiled::new(Budgeted::new(ready(()), |()| Some(RESERVE)))
 }
 
 pin_project_lite::pin_project! {
-    struct Budgeted<F: Future, E> {
+    struct Budgeted<F: Future, R> {
         #[pin]
         call: F,
-        reserve: u8,
-        is_exempt: E,
+        // Returns how many units to leave for a given output, or `None` to use no budget.
+        reserve: R,
         has_waited: bool,
         // Boxed to keep the future small, since most calls never yield here.
         held_back: Option<Box<F::Output>>,
     }
 }
 
-impl<F: Future, E> Budgeted<F, E> {
-    fn new(call: F, reserve: u8, is_exempt: E) -> Self {
+impl<F: Future, R: Fn(&F::Output) -> Option<u8>> Budgeted<F, R> {
+    fn new(call: F, reserve: R) -> Self {
         Self {
             call,
             reserve,
-            is_exempt,
             has_waited: false,
             held_back: None,
         }
     }
 }
 
-impl<F: Future, E: Fn(&F::Output) -> bool> Future for Budgeted<F, E> {
+impl<F: Future, R: Fn(&F::Output) -> Option<u8>> Future for Budgeted<F, R> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
@@ -100,7 +103,9 @@ impl<F: Future, E: Fn(&F::Output) -> bool> Future for Budgeted<F, E> {
         let poll = pin!(unconstrained(this.call)).poll(context);
         *this.has_waited |= poll.is_pending();
         let output = ready!(poll);
-        if *this.has_waited || (this.is_exempt)(&output) || !must_yield(context, *this.reserve) {
+        if *this.has_waited
+            || !(this.reserve)(&output).is_some_and(|reserve| must_yield(context, reserve))
+        {
             return Poll::Ready(output);
         }
         *this.held_back = Some(Box::new(output));
@@ -149,8 +154,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_call_that_has_waited_uses_no_budget() {
-        let mut call = pin!(budgeted_with_reserve(yield_now()));
+    async fn a_call_that_has_waited_does_not_yield_again() {
+        let mut call = pin!(budgeted_unless(yield_now(), |()| false));
         let mut poll = async || poll_fn(|context| Poll::Ready(call.as_mut().poll(context))).await;
         assert!(poll().await.is_pending());
         while has_budget_remaining() {

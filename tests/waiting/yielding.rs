@@ -70,6 +70,35 @@ async fn poll_once<F: Future>(call: F) -> Option<F::Output> {
     }
 }
 
+async fn lost_guard_and_ended_term(locker: &Locker) -> (LockGuard, Term) {
+    let lock = locker.writer("job");
+    let guard = lock.lock().await.unwrap();
+    lock.force_release().await.unwrap();
+    guard.renew().await.unwrap_err();
+    let campaign = locker.mutex("leader").campaign();
+    let term = campaign.elected().await.unwrap();
+    campaign.resign().await.unwrap();
+    (guard, term)
+}
+
+/// Repeats a call on a guard or a term until its failures use the task's budget.
+async fn keep_failing<F: Future>(call: impl Fn() -> F) {
+    for _ in 0..u16::MAX {
+        call().await;
+    }
+}
+
+/// Asserts that a biased `select!` never prefers a later branch to `call`, whatever budget is left.
+async fn assert_comes_first<F: Future>(call: impl Fn() -> F) {
+    for _ in 0..MANY {
+        tokio::select! {
+            biased;
+            _ = call() => {}
+            () = async {} => panic!("the error should come first"),
+        }
+    }
+}
+
 /// Runs `calls` on another thread, so that the test fails if they hang.
 fn assert_returns(mut runtime: Builder, calls: impl AsyncFnOnce() + Send + 'static) {
     let runtime = runtime.enable_all().build().unwrap();
@@ -158,15 +187,11 @@ fn a_runtime_shuts_down_while_a_task_ignores_the_errors_of_a_closed_locker() {
 }
 
 #[tokio::test]
-async fn calls_on_a_lost_guard_or_an_ended_term_yield() {
+async fn calls_that_keep_failing_on_a_lost_guard_or_an_ended_term_yield() {
     let server = Server::start();
-    let locker = connect(&server).await;
-    let (lock, leadership) = (locker.writer("job"), locker.mutex("leader"));
-    let guard = lock.lock().await.unwrap();
-    lock.force_release().await.unwrap();
-    let campaign = leadership.campaign();
-    let term = campaign.elected().await.unwrap();
-    campaign.resign().await.unwrap();
+    let (guard, term) = lost_guard_and_ended_term(&connect(&server).await).await;
+    keep_failing(|| guard.renew()).await;
+    keep_failing(|| term.run_until_ended(async {})).await;
     let pipeline = redis::pipe();
     assert_loops_yield!(
         guard.renew(),
@@ -182,22 +207,9 @@ async fn calls_on_a_lost_guard_or_an_ended_term_yield() {
 
 #[tokio::test]
 async fn a_biased_select_takes_no_step_while_a_call_on_a_lost_guard_yields() {
-    async fn assert_comes_first<F: Future>(call: impl Fn() -> F) {
-        for _ in 0..MANY {
-            tokio::select! {
-                biased;
-                _ = call() => {}
-                () = async {} => panic!("the loss should come first"),
-            }
-        }
-    }
-    let locker = Locker::in_memory();
-    let lock = locker.writer("job");
-    let guard = lock.lock().await.unwrap();
-    lock.force_release().await.unwrap();
-    let campaign = locker.mutex("leader").campaign();
-    let term = campaign.elected().await.unwrap();
-    campaign.resign().await.unwrap();
+    let (guard, term) = lost_guard_and_ended_term(&Locker::in_memory()).await;
+    keep_failing(|| guard.renew()).await;
+    keep_failing(|| term.renew()).await;
     let pipeline = redis::pipe();
     assert_comes_first(|| guard.run_until_lost(pending::<()>())).await;
     assert_comes_first(|| guard.renew()).await;
@@ -211,42 +223,34 @@ async fn a_biased_select_takes_no_step_while_a_call_on_a_lost_guard_yields() {
 
 /// Unlike `tokio::select!`, `try_join` would go on to poll its other future if the call yielded.
 #[tokio::test]
-async fn every_task_learns_of_a_loss_immediately_even_without_budget() {
-    async fn report(call: usize, guard: &LockGuard, term: &Term) -> Result<(), Error> {
-        let pipeline = redis::pipe();
-        match call {
-            0 => Ok(guard.run_until_lost(pending()).await?),
-            1 => guard.renew().await,
-            2 => guard.extend(TTL).await,
-            3 => guard.downgrade().await,
-            4 => guard.commit(&pipeline).await,
-            5 => term.renew().await,
-            6 => term.commit(&pipeline).await,
-            _ => {
-                term.run_until_ended(pending::<()>()).await;
-                Ok(guard.ensure_held()?)
-            }
+async fn a_batch_that_skips_its_items_after_a_loss_takes_no_step() {
+    async fn assert_fails_first<F: Future<Output = Result<(), E>>, E>(call: impl Fn() -> F) {
+        use_up_budget().await;
+        for _ in 0..MANY {
+            let step = lazy(|_| -> Result<(), E> { panic!("the loss should come first") });
+            assert!(try_join(call(), step).await.is_err());
         }
     }
     let server = Server::start();
-    let locker = connect(&server).await;
-    let lock = locker.writer("job");
-    let guard = Arc::new(lock.lock().await.unwrap());
-    lock.force_release().await.unwrap();
-    guard.renew().await.unwrap_err();
-    let campaign = locker.mutex("leader").campaign();
-    let term = campaign.elected().await.unwrap();
-    campaign.resign().await.unwrap();
-    for call in 0..8 {
-        let (guard, term) = (Arc::clone(&guard), term.clone());
-        done(tokio::spawn(async move {
-            let step = lazy(|_| -> Result<(), Error> { panic!("call {call} should fail first") });
-            use_up_budget().await;
-            let outcome = try_join(report(call, &guard, &term), step).await;
-            assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
-        }))
-        .await;
-    }
+    let (guard, term) = lost_guard_and_ended_term(&connect(&server).await).await;
+    let pipeline = redis::pipe();
+    assert_fails_first(|| guard.run_until_lost(pending())).await;
+    assert_fails_first(|| guard.renew()).await;
+    assert_fails_first(|| guard.extend(TTL)).await;
+    assert_fails_first(|| guard.downgrade()).await;
+    assert_fails_first(|| guard.commit(&pipeline)).await;
+    assert_fails_first(|| term.run_until_ended(pending()).map(|done| done.ok_or(()))).await;
+    assert_fails_first(|| term.renew()).await;
+    assert_fails_first(|| term.commit(&pipeline)).await;
+}
+
+#[tokio::test]
+async fn a_biased_select_takes_no_step_while_a_call_on_a_closed_locker_yields() {
+    let locker = Locker::in_memory();
+    let lock = locker.mutex("job");
+    locker.close(DEADLINE).await.unwrap();
+    assert_comes_first(|| lock.lock()).await;
+    assert_comes_first(|| lock.holder()).await;
 }
 
 #[tokio::test]
@@ -291,6 +295,7 @@ async fn calls_with_invalid_input_yield() {
     let locker = Locker::in_memory();
     assert_loops_yield!(
         locker.mutex("").lock(),
+        locker.mutex("").watch().changed(),
         locker.adopt("not a lease"),
         Locker::connect("not a url"),
         Locker::quorum(["not a url"]),
@@ -303,13 +308,13 @@ async fn calls_with_invalid_input_yield() {
 async fn calls_that_succeed_immediately_without_a_new_guard_yield() {
     let locker = Locker::in_memory();
     let held = locker.mutex("held");
-    let guard = held.lock().await.unwrap();
+    let _guard = held.lock().await.unwrap();
     let campaign = locker.mutex("leader").campaign();
-    assert_loops_yield!(guard.renew(), held.holder(), campaign.elected());
+    assert_loops_yield!(held.holder(), campaign.elected());
 }
 
 #[tokio::test]
-async fn guards_leases_and_the_outputs_of_jobs_are_returned_without_budget() {
+async fn results_that_cancelling_would_lose_are_returned_without_budget() {
     let locker = Locker::in_memory();
     let lock = locker.mutex("job");
     let campaign = locker.mutex("leader").campaign();
@@ -320,10 +325,12 @@ async fn guards_leases_and_the_outputs_of_jobs_are_returned_without_budget() {
     let output = poll_once(term.run_until_ended(async { 42 })).await;
     assert_eq!(output.unwrap(), Some(42));
     let guard = poll_once(lock.lock()).await.unwrap().unwrap();
+    poll_once(guard.renew()).await.unwrap().unwrap();
     let output = poll_once(guard.run_until_lost(async { 42 })).await;
     assert_eq!(output.unwrap().unwrap(), 42);
     let lease = poll_once(guard.into_lease()).await.unwrap().unwrap();
     let _adopted = poll_once(locker.adopt(lease)).await.unwrap().unwrap();
+    assert!(poll_once(lock.force_release()).await.unwrap().unwrap());
 }
 
 #[tokio::test]
@@ -335,44 +342,28 @@ async fn close_takes_effect_in_its_first_poll_without_budget() {
     until_lost(&guard).await;
 }
 
+/// Otherwise, cancelling the call while it yields would lose them.
 #[tokio::test(start_paused = true)]
-async fn a_watch_that_is_cancelled_while_it_yields_loses_no_change_and_no_error() {
+async fn a_watch_returns_a_change_or_an_outage_without_budget() {
     let store = InMemory::new();
     let lock = store.locker().mutex("job").outage_limit(Duration::ZERO);
     let mut watch = lock.watch();
     watch.changed().await.unwrap();
-    let mut after_a_cancelled_call = async || {
+    let mut without_budget = async || {
         // The clock is paused, so this ends once the watch has its news.
         sleep(TTL).await;
         use_up_budget().await;
-        assert!(poll_once(watch.changed()).await.is_none());
-        yield_now().await;
         let next = poll_once(watch.changed()).await;
-        next.expect("the cancelled call must leave its result to the next call")
+        next.expect("the call must not yield")
     };
     let _guard = lock.lock().await.unwrap();
-    assert_eq!(after_a_cancelled_call().await.unwrap().holders.len(), 1);
+    assert_eq!(without_budget().await.unwrap().holders.len(), 1);
     store.set_available(false);
-    let outage = after_a_cancelled_call().await;
+    let outage = without_budget().await;
     assert!(
         matches!(outage, Err(Error::Unavailable { .. })),
         "{outage:?}"
     );
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_watch_does_not_hold_back_a_change_while_any_budget_is_left() {
-    let lock = Locker::in_memory().mutex("job");
-    let mut watch = lock.watch();
-    watch.changed().await.unwrap();
-    let _guard = lock.lock().await.unwrap();
-    sleep(TTL).await;
-    // tokio's budget is 128 units.
-    for _ in 0..120 {
-        coop::consume_budget().await;
-    }
-    let changed = poll_once(watch.changed()).await;
-    assert_eq!(changed.unwrap().unwrap().holders.len(), 1);
 }
 
 /// Otherwise, a task that checks many watches in turn would never reach the last ones.
