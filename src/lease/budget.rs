@@ -1,7 +1,8 @@
 //! How the calls on a guard or a term take part in tokio's cooperative scheduling.
 //!
-//! They only do so after they have failed [`MAX_FAILURES`] times. If a call yields before it reports a
-//! loss, `try_join!` or `select_biased!` polls the job's next step. A success could become outdated.
+//! Only failures do, and only after [`MAX_FAILURES`] of them. If a call yields before it reports a loss,
+//! `try_join!` or `select_biased!` polls the job's next step. If it yielded before it reported success,
+//! the lease could end in between.
 
 use std::sync::atomic::{AtomicU16, Ordering};
 
@@ -10,7 +11,7 @@ use crate::lease::Lease;
 use crate::util::coop::budgeted_unless;
 
 /// High enough for many jobs that share a lease, or for a batch that skips its remaining items. An
-/// endless loop gets there within milliseconds.
+/// empty loop still gets there in a fraction of a second.
 const MAX_FAILURES: u16 = u16::MAX;
 
 /// How many calls have failed, up to [`MAX_FAILURES`].

@@ -24,7 +24,7 @@ use crate::telemetry::events::{Span, emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
-use crate::util::coop::{budgeted, budgeted_upfront, consume_budget};
+use crate::util::coop::{budgeted, budgeted_unless, consume_budget};
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
 use crate::util::precompiled::Precompiled;
@@ -365,7 +365,11 @@ impl Campaign {
 
     #[inline(never)]
     fn elected_budgeted(&self) -> impl Future<Output = Result<Term, Error>> + Send {
-        Precompiled::new(budgeted_upfront(self.next_term()))
+        // A leader that yielded would look like a follower to `select_biased!`, and cancelling the call
+        // would lose an `Error::Refused`.
+        Precompiled::new(budgeted_unless(self.next_term(), |output| {
+            matches!(output, Ok(_) | Err(Error::Refused { .. }))
+        }))
     }
 
     async fn next_term(&self) -> Result<Term, Error> {

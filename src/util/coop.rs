@@ -19,8 +19,9 @@ use crate::util::precompiled::Precompiled;
 /// How many of a task's 128 units of budget a loop that polls a lock leaves to the rest of the task,
 /// such as a holder in the same `join!`. Without any, none of tokio's primitives makes progress.
 ///
-/// An error or a term leaves no reserve. A biased `tokio::select!` goes on to its next branch
-/// while a call yields, unless the budget is used up, so it might never see that result.
+/// A call that fails leaves no reserve, unless the lock was only taken. A biased `tokio::select!` goes
+/// on to its next branch while a call yields, unless the budget is used up, so it might never see the
+/// error.
 const RESERVE: u8 = 64;
 
 /// Runs `call`, and consumes a unit of the task's budget if it completes in its first poll. If it
@@ -42,19 +43,6 @@ pub(crate) fn budgeted_unless<F: Future>(
     is_exempt: impl Fn(&F::Output) -> bool,
 ) -> impl Future<Output = F::Output> {
     Budgeted::new(call, move |output| (!is_exempt(output)).then_some(0))
-}
-
-/// Waits for an event, and then consumes a unit of the task's budget. If there is none, it yields
-/// before it starts to wait, so that cancelling it loses nothing.
-pub(crate) async fn budgeted_upfront<F: Future>(event: F) -> F::Output {
-    if !has_budget_remaining() {
-        consume_budget().await;
-    }
-    let output = unconstrained(event).await;
-    if has_budget_remaining() {
-        consume_budget().await;
-    }
-    output
 }
 
 /// Consumes a unit of the task's budget, or yields once if there is none.

@@ -249,6 +249,10 @@ async fn a_biased_select_takes_no_step_while_a_call_on_a_closed_locker_yields() 
     let locker = Locker::in_memory();
     let lock = locker.mutex("job");
     locker.close(DEADLINE).await.unwrap();
+    let campaign = lock.campaign();
+    campaign.elected().await.unwrap_err();
+    assert_comes_first(|| async { lock.watch().changed().await }).await;
+    assert_comes_first(|| campaign.elected()).await;
     assert_comes_first(|| lock.lock()).await;
     assert_comes_first(|| lock.holder()).await;
 }
@@ -305,12 +309,21 @@ async fn calls_with_invalid_input_yield() {
 }
 
 #[tokio::test]
-async fn calls_that_succeed_immediately_without_a_new_guard_yield() {
+async fn queries_that_succeed_immediately_yield() {
     let locker = Locker::in_memory();
     let held = locker.mutex("held");
     let _guard = held.lock().await.unwrap();
-    let campaign = locker.mutex("leader").campaign();
-    assert_loops_yield!(held.holder(), campaign.elected());
+    assert_loops_yield!(held.holder(), held.holders(), locker.list(""));
+}
+
+#[tokio::test]
+async fn a_leader_that_checks_its_term_for_every_item_never_looks_like_a_follower() {
+    let campaign = Locker::in_memory().mutex("leader").campaign();
+    campaign.elected().await.unwrap();
+    for _ in 0..MANY {
+        poll_once(campaign.elected()).await.unwrap().unwrap();
+    }
+    assert!(coop::has_budget_remaining());
 }
 
 #[tokio::test]
