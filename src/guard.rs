@@ -564,7 +564,7 @@ impl LockGuard {
         if let Some(output) = lease.run_job(pin!(future), lease.token()).await {
             return Ok(output);
         }
-        if !lease.exempt_failure() {
+        if !lease.failures.exempt_call() {
             consume_budget().await;
         }
         self.ensure_held()?;

@@ -17,7 +17,6 @@
 //! * **L5** In a forked child, every lease is lost and its token is cancelled. We detect this
 //!   without locking a mutex, because another thread may have held it when the process forked.
 
-mod budget;
 #[cfg(all(test, redlease_loom))]
 mod models;
 mod signal;
@@ -32,11 +31,11 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::error::{Cause, Lost, LostReason};
-use crate::lease::budget::Failures;
+use crate::error::{Cause, Error, Lost, LostReason};
 use crate::lease::signal::{Signal, cancelled_token};
 use crate::types::key::Key;
 use crate::util::clock::{Clock, Moment};
+use crate::util::coop::{Allowance, budgeted_unless};
 use crate::util::fork::Process;
 use crate::util::sync::{AtomicU64, Mutex};
 
@@ -56,7 +55,8 @@ pub(crate) struct Lease {
     max_hold_deadline: Moment,
     /// Whether the holder released the lease before it was lost.
     is_released: AtomicBool,
-    failures: Failures,
+    /// For the calls on this lease's guard or term that fail.
+    pub(crate) failures: Allowance,
     process: Process,
     end_state: Mutex<EndState>,
 }
@@ -87,7 +87,7 @@ impl Lease {
             deadline: AtomicU64::new(deadline.min(max_hold_deadline).nanos()),
             max_hold_deadline,
             is_released: AtomicBool::new(false),
-            failures: Failures::default(),
+            failures: Allowance::default(),
             process: Process::current(),
             end_state: Mutex::default(),
         }
@@ -274,6 +274,15 @@ impl Lease {
             self.finish_loss();
         }
         output
+    }
+
+    /// Runs a call on this lease's guard or term, and uses the task's budget if such calls keep failing.
+    /// A success never yields, because the lease could end before it is returned.
+    pub(crate) fn budgeted<T>(
+        &self,
+        call: impl Future<Output = Result<T, Error>>,
+    ) -> impl Future<Output = Result<T, Error>> {
+        budgeted_unless(call, |output| output.is_ok() || self.failures.exempt_call())
     }
 
     /// Cancels all end tokens, because the holder is about to give up the lock. The tokens are

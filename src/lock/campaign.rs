@@ -24,7 +24,7 @@ use crate::telemetry::events::{Span, emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
-use crate::util::coop::{budgeted, budgeted_unless, consume_budget};
+use crate::util::coop::{Allowance, budgeted, budgeted_unless, consume_budget};
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
 use crate::util::precompiled::Precompiled;
@@ -123,6 +123,8 @@ pub struct Campaign {
     status: SharedStatus,
     /// `None` if the campaign has been stopped or failed to start.
     candidacy: Option<OwnedFuture>,
+    /// For the calls of `elected` as the leader.
+    leader_calls: Allowance,
     // Must be dropped last, so that if this is the locker's last handle, it waits for the release.
     pub(crate) lock: Lock,
 }
@@ -196,6 +198,7 @@ impl Lock {
         Campaign {
             status,
             candidacy,
+            leader_calls: Allowance::default(),
             lock: self.clone(),
         }
     }
@@ -365,11 +368,17 @@ impl Campaign {
 
     #[inline(never)]
     fn elected_budgeted(&self) -> impl Future<Output = Result<Term, Error>> + Send {
-        // A leader that yielded would look like a follower to `select_biased!`, and cancelling the call
-        // would lose an `Error::Refused`.
-        Precompiled::new(budgeted_unless(self.next_term(), |output| {
-            matches!(output, Ok(_) | Err(Error::Refused { .. }))
-        }))
+        Precompiled::new(async {
+            // Yield first, because the term could end in the meantime.
+            if self.is_leader() && !self.leader_calls.exempt_call() {
+                consume_budget().await;
+            }
+            // `Error::Refused` is only returned once, so cancelling the call would lose it.
+            budgeted_unless(self.next_term(), |output| {
+                matches!(output, Ok(_) | Err(Error::Refused { .. }))
+            })
+            .await
+        })
     }
 
     async fn next_term(&self) -> Result<Term, Error> {
@@ -626,7 +635,7 @@ impl Term {
         if let Some(output) = self.lease.run_job(pin!(future), self.ended()).await {
             return Some(output);
         }
-        if !self.lease.exempt_failure() {
+        if !self.lease.failures.exempt_call() {
             consume_budget().await;
         }
         None

@@ -10,6 +10,7 @@
 
 use std::future::ready;
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::task::{Context, Poll, ready};
 
 use tokio::task::coop::{RestoreOnPending, has_budget_remaining, poll_proceed, unconstrained};
@@ -55,6 +56,27 @@ pub(crate) fn consume_budget() -> impl Future<Output = ()> + Send {
 #[inline(never)]
 pub(crate) fn consume_budget_with_reserve() -> impl Future<Output = ()> + Send {
     Precompiled::new(Budgeted::new(ready(()), |()| Some(RESERVE)))
+}
+
+/// Exempts the first 65,535 calls of some kind from the budget.
+///
+/// This is for results that programs act on at once. If a call yields before it reports a loss or a
+/// term, `try_join!` or `select_biased!` polls the program's next step. The allowance covers many jobs
+/// that share a lease, or a large batch, but an empty loop uses it up in a fraction of a second.
+#[derive(Debug, Default)]
+pub(crate) struct Allowance {
+    used: AtomicU16,
+}
+
+impl Allowance {
+    /// Counts a call, and returns `true` if it is still exempt.
+    pub(crate) fn exempt_call(&self) -> bool {
+        let order = Ordering::Relaxed;
+        let counted = self
+            .used
+            .fetch_update(order, order, |used| used.checked_add(1));
+        counted.is_ok()
+    }
 }
 
 pin_project_lite::pin_project! {

@@ -81,8 +81,8 @@ async fn lost_guard_and_ended_term(locker: &Locker) -> (LockGuard, Term) {
     (guard, term)
 }
 
-/// Repeats a call on a guard or a term until its failures use the task's budget.
-async fn keep_failing<F: Future>(call: impl Fn() -> F) {
+/// Repeats a call that reports a loss or a term until it starts to use the task's budget.
+async fn use_up_allowance<F: Future>(call: impl Fn() -> F) {
     for _ in 0..u16::MAX {
         call().await;
     }
@@ -94,7 +94,7 @@ async fn assert_comes_first<F: Future>(call: impl Fn() -> F) {
         tokio::select! {
             biased;
             _ = call() => {}
-            () = async {} => panic!("the error should come first"),
+            () = async {} => panic!("the call should come first"),
         }
     }
 }
@@ -165,6 +165,9 @@ fn a_runtime_shuts_down_while_a_task_ignores_the_errors_of_a_closed_locker() {
         let counter = Arc::clone(&errors);
         let task = runtime.spawn(counting_calls(async move {
             let (mut watch, campaign) = (lock.watch(), lock.campaign());
+            if call == "elected" {
+                use_up_allowance(|| campaign.elected()).await;
+            }
             loop {
                 count_call(call);
                 let has_failed = match call {
@@ -190,8 +193,8 @@ fn a_runtime_shuts_down_while_a_task_ignores_the_errors_of_a_closed_locker() {
 async fn calls_that_keep_failing_on_a_lost_guard_or_an_ended_term_yield() {
     let server = Server::start();
     let (guard, term) = lost_guard_and_ended_term(&connect(&server).await).await;
-    keep_failing(|| guard.renew()).await;
-    keep_failing(|| term.run_until_ended(async {})).await;
+    use_up_allowance(|| guard.renew()).await;
+    use_up_allowance(|| term.run_until_ended(async {})).await;
     let pipeline = redis::pipe();
     assert_loops_yield!(
         guard.renew(),
@@ -208,8 +211,8 @@ async fn calls_that_keep_failing_on_a_lost_guard_or_an_ended_term_yield() {
 #[tokio::test]
 async fn a_biased_select_takes_no_step_while_a_call_on_a_lost_guard_yields() {
     let (guard, term) = lost_guard_and_ended_term(&Locker::in_memory()).await;
-    keep_failing(|| guard.renew()).await;
-    keep_failing(|| term.renew()).await;
+    use_up_allowance(|| guard.renew()).await;
+    use_up_allowance(|| term.renew()).await;
     let pipeline = redis::pipe();
     assert_comes_first(|| guard.run_until_lost(pending::<()>())).await;
     assert_comes_first(|| guard.renew()).await;
@@ -316,8 +319,18 @@ async fn queries_that_succeed_immediately_yield() {
     assert_loops_yield!(held.holder(), held.holders(), locker.list(""));
 }
 
+/// Otherwise, `main` could not even get to call `close` on a single worker.
 #[tokio::test]
-async fn a_leader_that_checks_its_term_for_every_item_never_looks_like_a_follower() {
+async fn a_loop_of_elected_as_the_leader_yields() {
+    let campaign = Locker::in_memory().mutex("leader").campaign();
+    campaign.elected().await.unwrap();
+    use_up_allowance(|| campaign.elected()).await;
+    assert_loops_yield!(campaign.elected());
+    assert_comes_first(|| campaign.elected()).await;
+}
+
+#[tokio::test]
+async fn a_leader_that_checks_its_term_for_each_item_of_a_batch_does_not_look_like_a_follower() {
     let campaign = Locker::in_memory().mutex("leader").campaign();
     campaign.elected().await.unwrap();
     for _ in 0..MANY {
