@@ -277,7 +277,7 @@ impl Lease {
     }
 
     /// Runs a call on this lease's guard or term, and uses the task's budget if such calls keep failing.
-    /// A success never yields, because the lease could end before it is returned.
+    /// A success is never held back, because the lease could end before it is returned.
     pub(crate) fn budgeted<T>(
         &self,
         call: impl Future<Output = Result<T, Error>>,

@@ -339,7 +339,7 @@ impl Campaign {
 
     /// Waits until this candidate is the leader, and returns its current term.
     ///
-    /// If it is already the leader, this method returns immediately. Any number of tasks can wait
+    /// If it is already the leader, this method does not wait for Redis. Any number of tasks can wait
     /// at the same time, and they all get the same term. It never returns a term that has already
     /// ended.
     ///
@@ -369,7 +369,7 @@ impl Campaign {
     #[inline(never)]
     fn elected_budgeted(&self) -> impl Future<Output = Result<Term, Error>> + Send {
         Precompiled::new(async {
-            // Yield first, because the term could end in the meantime.
+            // Yield before reading the term, so that it cannot end while we hold it back.
             if self.is_leader() && !self.leader_calls.exempt_call() {
                 consume_budget().await;
             }

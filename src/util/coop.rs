@@ -20,9 +20,9 @@ use crate::util::precompiled::Precompiled;
 /// How many of a task's 128 units of budget a loop that polls a lock leaves to the rest of the task,
 /// such as a holder in the same `join!`. Without any, none of tokio's primitives makes progress.
 ///
-/// A call that fails leaves no reserve, unless the lock was only taken. A biased `tokio::select!` goes
-/// on to its next branch while a call yields, unless the budget is used up, so it might never see the
-/// error.
+/// A refused acquire leaves the reserve, but any other error and a term do not. A biased
+/// `tokio::select!` goes on to its next branch while a call yields, unless the budget is used up, so it
+/// might never see that result.
 const RESERVE: u8 = 64;
 
 /// Runs `call`, and consumes a unit of the task's budget if it completes in its first poll. If it

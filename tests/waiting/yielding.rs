@@ -166,6 +166,7 @@ fn a_runtime_shuts_down_while_a_task_ignores_the_errors_of_a_closed_locker() {
         let task = runtime.spawn(counting_calls(async move {
             let (mut watch, campaign) = (lock.watch(), lock.campaign());
             if call == "elected" {
+                // A leader does not yield at first, which `count_call` would take for a hang.
                 use_up_allowance(|| campaign.elected()).await;
             }
             loop {
@@ -327,6 +328,25 @@ async fn a_loop_of_elected_as_the_leader_yields() {
     use_up_allowance(|| campaign.elected()).await;
     assert_loops_yield!(campaign.elected());
     assert_comes_first(|| campaign.elected()).await;
+    assert!(campaign.is_leader());
+}
+
+#[tokio::test]
+async fn a_campaign_returns_a_refusal_without_budget() {
+    let server = Server::start();
+    server.command::<()>(&["RPUSH", "leader", "data"]);
+    let campaign = connect(&server).await.mutex("leader").campaign();
+    let refusal = within(DEADLINE, "`elected` returns the refusal", async {
+        loop {
+            yield_now().await;
+            use_up_budget().await;
+            if let Some(outcome) = poll_once(campaign.elected()).await {
+                return outcome;
+            }
+        }
+    })
+    .await;
+    assert!(matches!(refusal, Err(Error::Refused { .. })), "{refusal:?}");
 }
 
 #[tokio::test]
@@ -461,9 +481,8 @@ fn calls_under_another_executor_complete_without_budget() {
                 let lease = guard.into_lease().await.unwrap();
                 locker.adopt(lease).await.unwrap().unlock().await.unwrap();
                 let campaign = lock.campaign();
-                for _ in 0..2 {
-                    campaign.elected().await.unwrap();
-                }
+                use_up_allowance(|| campaign.elected()).await;
+                campaign.elected().await.unwrap();
                 campaign.resign().await.unwrap();
                 locker.close(DEADLINE).await.unwrap();
             });
