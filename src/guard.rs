@@ -18,7 +18,6 @@ use crate::error::{Cause, Error, Lost, LostReason};
 use crate::lease::Lease;
 use crate::lease::text::LeaseText;
 use crate::types::options::clamp_timeout;
-use crate::util::coop::consume_budget;
 use crate::watchdog::{CoreHandle, GuardLifetime, OwnedLock};
 
 /// An RAII guard for a held lock. The lock is released when the guard is dropped.
@@ -422,7 +421,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn renew(&self) -> Result<(), Error> {
-        self.lock.lease().budgeted(self.lock.renew()).await
+        unconstrained(self.lock.renew()).await
     }
 
     /// Extends the lease so that it lasts for at least `time` from now, even if that is longer than
@@ -477,7 +476,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn extend(&self, time: Duration) -> Result<(), Error> {
-        self.lock.lease().budgeted(self.lock.extend(time)).await
+        unconstrained(self.lock.extend(time)).await
     }
 
     /// Atomically downgrades a write lock to a read lock, and resets the lease to its full TTL.
@@ -519,7 +518,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn downgrade(&self) -> Result<(), Error> {
-        self.lock.lease().budgeted(self.lock.downgrade()).await
+        unconstrained(self.lock.downgrade()).await
     }
 
     /// Runs a future until it completes or the lease is lost, whichever happens first.
@@ -563,9 +562,6 @@ impl LockGuard {
         let lease = self.lock.lease();
         if let Some(output) = lease.run_job(pin!(future), lease.token()).await {
             return Ok(output);
-        }
-        if !lease.failures.exempt_call() {
-            consume_budget().await;
         }
         self.ensure_held()?;
         unreachable!("the token is only cancelled when the lease is lost")
@@ -874,11 +870,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
-        let replies = self
-            .lock
-            .lease()
-            .budgeted(self.lock.commit(pipeline))
-            .await?;
+        let replies = unconstrained(self.lock.commit(pipeline)).await?;
         convert_replies(self.lock.name(), pipeline, replies)
     }
 }

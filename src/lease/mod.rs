@@ -31,11 +31,10 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::error::{Cause, Error, Lost, LostReason};
+use crate::error::{Cause, Lost, LostReason};
 use crate::lease::signal::{Signal, cancelled_token};
 use crate::types::key::Key;
 use crate::util::clock::{Clock, Moment};
-use crate::util::coop::{Allowance, budgeted_unless};
 use crate::util::fork::Process;
 use crate::util::sync::{AtomicU64, Mutex};
 
@@ -55,8 +54,6 @@ pub(crate) struct Lease {
     max_hold_deadline: Moment,
     /// Whether the holder released the lease before it was lost.
     is_released: AtomicBool,
-    /// For the calls on this lease's guard or term that fail.
-    pub(crate) failures: Allowance,
     process: Process,
     end_state: Mutex<EndState>,
 }
@@ -87,7 +84,6 @@ impl Lease {
             deadline: AtomicU64::new(deadline.min(max_hold_deadline).nanos()),
             max_hold_deadline,
             is_released: AtomicBool::new(false),
-            failures: Allowance::default(),
             process: Process::current(),
             end_state: Mutex::default(),
         }
@@ -274,15 +270,6 @@ impl Lease {
             self.finish_loss();
         }
         output
-    }
-
-    /// Runs a call on this lease's guard or term, and uses the task's budget if such calls keep failing.
-    /// A success is never held back, because the lease could end before it is returned.
-    pub(crate) fn budgeted<T>(
-        &self,
-        call: impl Future<Output = Result<T, Error>>,
-    ) -> impl Future<Output = Result<T, Error>> {
-        budgeted_unless(call, |output| output.is_ok() || self.failures.exempt_call())
     }
 
     /// Cancels all end tokens, because the holder is about to give up the lock. The tokens are

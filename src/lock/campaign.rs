@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use redis::{FromRedisValue, Pipeline};
 use tokio::sync::watch;
+use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -632,13 +633,7 @@ impl Term {
     /// # Ok(()) }
     /// ```
     pub async fn run_until_ended<F: Future>(&self, future: F) -> Option<F::Output> {
-        if let Some(output) = self.lease.run_job(pin!(future), self.ended()).await {
-            return Some(output);
-        }
-        if !self.lease.failures.exempt_call() {
-            consume_budget().await;
-        }
-        None
+        self.lease.run_job(pin!(future), self.ended()).await
     }
 
     /// Checks with Redis that this term is still valid, and resets its lease to the full TTL. See
@@ -661,11 +656,8 @@ impl Term {
     /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
     /// enabled.
     pub async fn renew(&self) -> Result<(), Error> {
-        let renewal = async {
-            let outcome = self.with_guard(|guard| guard.lock.renew())?.await;
-            self.with_guard(|_| outcome)?
-        };
-        self.lease.budgeted(renewal).await
+        let outcome = unconstrained(self.with_guard(|guard| guard.lock.renew())?).await;
+        self.with_guard(|_| outcome)?
     }
 
     /// Runs a Redis pipeline, but only if this term still holds the lock. See [`LockGuard::commit`]
@@ -688,8 +680,8 @@ impl Term {
     /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
     /// enabled.
     pub async fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
-        let commit = async { self.with_guard(|guard| guard.lock.commit(pipeline))?.await };
-        let replies = self.lease.budgeted(commit).await?;
+        let commit = self.with_guard(|guard| guard.lock.commit(pipeline))?;
+        let replies = unconstrained(commit).await?;
         convert_replies(self.lease.key().name(), pipeline, replies)
     }
 

@@ -1,8 +1,8 @@
 //! Takes part in tokio's cooperative scheduling, so that a loop of calls that return immediately
 //! cannot keep the other tasks from running. Such a call yields when the task's budget runs low.
 //!
-//! Calls that consume a guard, such as `unlock`, do not take part, because no loop can repeat them
-//! without acquiring the lock again.
+//! Calls on a guard or a term do not take part. If they yielded before they reported a loss,
+//! `try_join!` or `select_biased!` would poll the job's next step.
 //!
 //! Unlike tokio's primitives, no call ever waits for the budget to be refilled. That never happens
 //! while another executor's `block_on` blocks the task. A call therefore yields only once, wakes
@@ -60,9 +60,8 @@ pub(crate) fn consume_budget_with_reserve() -> impl Future<Output = ()> + Send {
 
 /// Exempts the first 65,535 calls of some kind from the budget.
 ///
-/// This is for results that programs act on at once. If a call yields before it reports a loss or a
-/// term, `try_join!` or `select_biased!` polls the program's next step. The allowance covers many jobs
-/// that share a lease, or a large batch, but an empty loop uses it up in a fraction of a second.
+/// A leader whose `elected` yields looks like a follower to `select_biased!`. The allowance covers a
+/// large batch, but an empty loop uses it up in a fraction of a second.
 #[derive(Debug, Default)]
 pub(crate) struct Allowance {
     used: AtomicU16,

@@ -13,7 +13,7 @@ use futures_executor::block_on;
 use futures_util::future::{join, lazy, try_join};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use redlease::{Error, InMemory, LockGuard, Locker, Term, blocking};
+use redlease::{Campaign, Error, InMemory, LockGuard, Locker, Term, blocking};
 use testkit::{DEADLINE, Server, eventually, eventually_blocking};
 use tokio::runtime::Builder;
 use tokio::sync::Mutex;
@@ -81,10 +81,10 @@ async fn lost_guard_and_ended_term(locker: &Locker) -> (LockGuard, Term) {
     (guard, term)
 }
 
-/// Repeats a call that reports a loss or a term until it starts to use the task's budget.
-async fn use_up_allowance<F: Future>(call: impl Fn() -> F) {
+/// Repeats `elected` until a leader's calls start to use the task's budget.
+async fn use_up_allowance(campaign: &Campaign) {
     for _ in 0..u16::MAX {
-        call().await;
+        let _ = campaign.elected().await;
     }
 }
 
@@ -167,7 +167,7 @@ fn a_runtime_shuts_down_while_a_task_ignores_the_errors_of_a_closed_locker() {
             let (mut watch, campaign) = (lock.watch(), lock.campaign());
             if call == "elected" {
                 // A leader does not yield at first, which `count_call` would take for a hang.
-                use_up_allowance(|| campaign.elected()).await;
+                use_up_allowance(&campaign).await;
             }
             loop {
                 count_call(call);
@@ -190,47 +190,12 @@ fn a_runtime_shuts_down_while_a_task_ignores_the_errors_of_a_closed_locker() {
     }
 }
 
-#[tokio::test]
-async fn calls_that_keep_failing_on_a_lost_guard_or_an_ended_term_yield() {
-    let server = Server::start();
-    let (guard, term) = lost_guard_and_ended_term(&connect(&server).await).await;
-    use_up_allowance(|| guard.renew()).await;
-    use_up_allowance(|| term.run_until_ended(async {})).await;
-    let pipeline = redis::pipe();
-    assert_loops_yield!(
-        guard.renew(),
-        guard.extend(TTL),
-        guard.downgrade(),
-        guard.commit::<()>(&pipeline),
-        guard.run_until_lost(async {}),
-        term.renew(),
-        term.commit::<()>(&pipeline),
-        term.run_until_ended(async {}),
-    );
-}
-
-#[tokio::test]
-async fn a_biased_select_takes_no_step_while_a_call_on_a_lost_guard_yields() {
-    let (guard, term) = lost_guard_and_ended_term(&Locker::in_memory()).await;
-    use_up_allowance(|| guard.renew()).await;
-    use_up_allowance(|| term.renew()).await;
-    let pipeline = redis::pipe();
-    assert_comes_first(|| guard.run_until_lost(pending::<()>())).await;
-    assert_comes_first(|| guard.renew()).await;
-    assert_comes_first(|| guard.extend(TTL)).await;
-    assert_comes_first(|| guard.downgrade()).await;
-    assert_comes_first(|| guard.commit::<()>(&pipeline)).await;
-    assert_comes_first(|| term.run_until_ended(pending::<()>())).await;
-    assert_comes_first(|| term.renew()).await;
-    assert_comes_first(|| term.commit::<()>(&pipeline)).await;
-}
-
-/// Unlike `tokio::select!`, `try_join` would go on to poll its other future if the call yielded.
+/// `try_join` would go on to poll its other future if the call yielded.
 #[tokio::test]
 async fn a_batch_that_skips_its_items_after_a_loss_takes_no_step() {
     async fn assert_fails_first<F: Future<Output = Result<(), E>>, E>(call: impl Fn() -> F) {
         use_up_budget().await;
-        for _ in 0..MANY {
+        for _ in 0..100 * MANY {
             let step = lazy(|_| -> Result<(), E> { panic!("the loss should come first") });
             assert!(try_join(call(), step).await.is_err());
         }
@@ -325,7 +290,7 @@ async fn queries_that_succeed_immediately_yield() {
 async fn a_loop_of_elected_as_the_leader_yields() {
     let campaign = Locker::in_memory().mutex("leader").campaign();
     campaign.elected().await.unwrap();
-    use_up_allowance(|| campaign.elected()).await;
+    use_up_allowance(&campaign).await;
     assert_loops_yield!(campaign.elected());
     assert_comes_first(|| campaign.elected()).await;
     assert!(campaign.is_leader());
@@ -481,7 +446,7 @@ fn calls_under_another_executor_complete_without_budget() {
                 let lease = guard.into_lease().await.unwrap();
                 locker.adopt(lease).await.unwrap().unlock().await.unwrap();
                 let campaign = lock.campaign();
-                use_up_allowance(|| campaign.elected()).await;
+                use_up_allowance(&campaign).await;
                 campaign.elected().await.unwrap();
                 campaign.resign().await.unwrap();
                 locker.close(DEADLINE).await.unwrap();
