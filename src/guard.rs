@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use redis::aio::ConnectionLike;
 use redis::{Cmd, FromRedisValue, Pipeline, RedisFuture, Value};
-use tokio::task::coop::unconstrained;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Cause, Error, Lost, LostReason};
@@ -421,7 +420,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn renew(&self) -> Result<(), Error> {
-        unconstrained(self.lock.renew()).await
+        self.lock.renew().await
     }
 
     /// Extends the lease so that it lasts for at least `time` from now, even if that is longer than
@@ -476,7 +475,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn extend(&self, time: Duration) -> Result<(), Error> {
-        unconstrained(self.lock.extend(time)).await
+        self.lock.extend(time).await
     }
 
     /// Atomically downgrades a write lock to a read lock, and resets the lease to its full TTL.
@@ -518,7 +517,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn downgrade(&self) -> Result<(), Error> {
-        unconstrained(self.lock.downgrade()).await
+        self.lock.downgrade().await
     }
 
     /// Runs a future until it completes or the lease is lost, whichever happens first.
@@ -695,7 +694,7 @@ impl LockGuard {
     /// ```
     pub async fn into_lease(self) -> Result<String, Error> {
         self.fire_end();
-        let claim = unconstrained(self.lock.transfer()).await?;
+        let claim = self.lock.transfer().await?;
         let lease = LeaseText {
             key: claim.key.name().to_string(),
             value: claim.value.to_string(),
@@ -870,7 +869,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
-        let replies = unconstrained(self.lock.commit(pipeline)).await?;
+        let replies = self.lock.commit(pipeline).await?;
         convert_replies(self.lock.name(), pipeline, replies)
     }
 }

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use redis::{FromRedisValue, Pipeline};
 use tokio::sync::watch;
-use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -20,12 +19,12 @@ use crate::acquire::wait::Wait;
 use crate::error::{Error, Lost};
 use crate::guard::{LockGuard, convert_replies};
 use crate::lease::Lease;
+use crate::lock::coop::{Repeatable, cooperate, cooperative, cooperative_unless};
 use crate::lock::{Acquisition, Lock, acquired};
 use crate::telemetry::events::{Span, emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
-use crate::util::coop::{Allowance, budgeted, budgeted_unless, consume_budget};
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
 use crate::util::precompiled::Precompiled;
@@ -124,8 +123,6 @@ pub struct Campaign {
     status: SharedStatus,
     /// `None` if the campaign has been stopped or failed to start.
     candidacy: Option<OwnedFuture>,
-    /// For the calls of `elected` as the leader.
-    leader_calls: Allowance,
     // Must be dropped last, so that if this is the locker's last handle, it waits for the release.
     pub(crate) lock: Lock,
 }
@@ -199,7 +196,6 @@ impl Lock {
         Campaign {
             status,
             candidacy,
-            leader_calls: Allowance::default(),
             lock: self.clone(),
         }
     }
@@ -364,18 +360,18 @@ impl Campaign {
     ///
     /// A Redis outage does not cause an error. It is only logged with `tracing`.
     pub async fn elected(&self) -> Result<Term, Error> {
-        self.elected_budgeted().await
+        self.elected_cooperatively().await
     }
 
     #[inline(never)]
-    fn elected_budgeted(&self) -> impl Future<Output = Result<Term, Error>> + Send {
+    fn elected_cooperatively(&self) -> impl Future<Output = Result<Term, Error>> + Send {
         Precompiled::new(async {
             // Yield before reading the term, so that it cannot end while we hold it back.
-            if self.is_leader() && !self.leader_calls.exempt_call() {
-                consume_budget().await;
+            if self.is_leader() {
+                cooperate(Repeatable::Term).await;
             }
             // `Error::Refused` is only returned once, so cancelling the call would lose it.
-            budgeted_unless(self.next_term(), |output| {
+            cooperative_unless(self.next_term(), |output| {
                 matches!(output, Ok(_) | Err(Error::Refused { .. }))
             })
             .await
@@ -464,7 +460,7 @@ impl Campaign {
     /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
     /// enabled.
     pub async fn resign(self) -> Result<(), Error> {
-        budgeted(self.stop_and_unlock()).await
+        cooperative(self.stop_and_unlock()).await
     }
 
     async fn stop_and_unlock(mut self) -> Result<(), Error> {
@@ -656,7 +652,7 @@ impl Term {
     /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
     /// enabled.
     pub async fn renew(&self) -> Result<(), Error> {
-        let outcome = unconstrained(self.with_guard(|guard| guard.lock.renew())?).await;
+        let outcome = self.with_guard(|guard| guard.lock.renew())?.await;
         self.with_guard(|_| outcome)?
     }
 
@@ -681,8 +677,7 @@ impl Term {
     /// enabled.
     pub async fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
         let commit = self.with_guard(|guard| guard.lock.commit(pipeline))?;
-        let replies = unconstrained(commit).await?;
-        convert_replies(self.lease.key().name(), pipeline, replies)
+        convert_replies(self.lease.key().name(), pipeline, commit.await?)
     }
 
     /// Calls `begin` with this term's guard, unless the term has ended. `begin` must not block,

@@ -1,6 +1,7 @@
 //! `Lock`, a handle to a key together with the options used to acquire it.
 
 pub(crate) mod campaign;
+pub(crate) mod coop;
 mod instrument;
 #[cfg(feature = "metrics")]
 mod wait_metrics;
@@ -23,6 +24,7 @@ use crate::backend::Feature;
 use crate::backend::MAX_LISTED_WAITERS;
 use crate::error::{Error, Fault};
 use crate::guard::LockGuard;
+use crate::lock::coop::{cooperative, cooperative_unless};
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::types::holder::{Holder, Holders};
@@ -31,7 +33,6 @@ use crate::types::kind::Kind;
 use crate::types::options::{CheckedOptions, Options, clamp_timeout, default_renew_every};
 use crate::types::value::Owner;
 use crate::util::abbreviate::Abbreviated;
-use crate::util::coop::{budgeted, budgeted_unless};
 use crate::util::fork::PerProcess;
 use crate::watchdog::{CoreHandle, OwnedLock};
 
@@ -851,7 +852,7 @@ impl Lock {
 
     /// Fetches the holders and waiters of every key from the backend.
     fn query_holders(&self) -> BoxFuture<'_, Result<Holders, Error>> {
-        Box::pin(budgeted(async move {
+        Box::pin(cooperative(async move {
             self.checked_options()?;
             let timeout = self.handle.settings.command_timeout;
             let backend = &self.handle.backend;
@@ -869,7 +870,7 @@ impl Lock {
 
     /// Forcibly releases every key. Returns `true` if any of them had a holder.
     fn force_release_keys(&self) -> BoxFuture<'_, Result<bool, Error>> {
-        budgeted_release(async move {
+        cooperative_release(async move {
             self.checked_options()?;
             let keys = self.all_keys().iter();
             let requests = keys.map(|key| self.handle.force_release(key, self.kind));
@@ -879,7 +880,7 @@ impl Lock {
 
     /// Forcibly releases every key that `owner` holds. Returns `true` if there was any.
     fn force_release_keys_of<'a>(&'a self, owner: &'a str) -> BoxFuture<'a, Result<bool, Error>> {
-        budgeted_release(async move {
+        cooperative_release(async move {
             self.checked_options()?;
             Owner::new(owner.to_owned()).check()?;
             let keys = self.all_keys().iter();
@@ -947,10 +948,10 @@ pub(crate) fn acquired<G>(outcome: Result<Option<G>, Error>) -> Result<G, Error>
 }
 
 /// Runs a forced release. One that removed a holder never yields, because cancelling would lose that.
-fn budgeted_release<'a>(
+fn cooperative_release<'a>(
     release: impl Future<Output = Result<bool, Error>> + Send + 'a,
 ) -> BoxFuture<'a, Result<bool, Error>> {
-    Box::pin(budgeted_unless(release, |output| {
+    Box::pin(cooperative_unless(release, |output| {
         matches!(output, Ok(true))
     }))
 }

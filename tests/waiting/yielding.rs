@@ -13,7 +13,7 @@ use futures_executor::block_on;
 use futures_util::future::{join, lazy, try_join};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use redlease::{Campaign, Error, InMemory, LockGuard, Locker, Term, blocking};
+use redlease::{Error, InMemory, LockGuard, Locker, Term, blocking};
 use testkit::{DEADLINE, Server, eventually, eventually_blocking};
 use tokio::runtime::Builder;
 use tokio::sync::Mutex;
@@ -22,8 +22,17 @@ use tokio::time::sleep;
 
 use crate::common::waiters::*;
 
+/// How many operations tokio's primitives allow in one poll of a task.
+const TOKIO_BUDGET: usize = 128;
+
 /// Far more calls than tokio's budget allows in one poll.
 const MANY: usize = 1_000;
+
+/// A batch that gets `Error::Closed` or the leader's term this often does not yield.
+const LARGE_BATCH: usize = 60_000;
+
+/// Any loop that takes part has yielded after this many calls.
+const ENDLESS: usize = 100_000;
 
 tokio::task_local! {
     static CALLS_IN_THIS_POLL: Cell<usize>;
@@ -37,21 +46,19 @@ async fn counting_calls<F: Future>(future: F) -> F::Output {
 }
 
 /// Makes a loop that never yields panic instead of hang.
-fn count_call(call: &str) {
+fn count_call(call: &str, limit: usize) {
     let calls = CALLS_IN_THIS_POLL.with(|calls| calls.replace(calls.get() + 1));
-    assert!(calls < MANY, "a loop of `{call}` must let other tasks run");
+    assert!(calls < limit, "a loop of `{call}` must let other tasks run");
 }
 
-/// Asserts that a loop of each of the calls yields.
+/// Asserts that a loop of each of the calls yields within `limit` calls.
 macro_rules! assert_loops_yield {
-    ($($call:expr),+ $(,)?) => {$(
-        counting_calls(async {
-            for _ in 0..2 * MANY {
-                count_call(stringify!($call));
-                let _ = $call.await;
-            }
-        })
-        .await;
+    ($limit:expr; $($call:expr),+ $(,)?) => {$(
+        let mut calls = 0;
+        while poll_once($call).await.is_some() {
+            calls += 1;
+            assert!(calls < $limit, "a loop of `{}` must yield", stringify!($call));
+        }
     )+};
 }
 
@@ -70,6 +77,23 @@ async fn poll_once<F: Future>(call: F) -> Option<F::Output> {
     }
 }
 
+/// Like [`poll_once`], but at a moment when a refused acquire would yield.
+async fn poll_when_due<F: Future>(call: F) -> Option<F::Output> {
+    let invalid = Locker::in_memory().mutex("");
+    let calls_before_a_yield = async || {
+        let mut calls = 0;
+        while calls < MANY && poll_once(invalid.lock()).await.is_some() {
+            calls += 1;
+        }
+        calls
+    };
+    calls_before_a_yield().await;
+    for _ in 0..calls_before_a_yield().await {
+        poll_once(invalid.lock()).await;
+    }
+    poll_once(call).await
+}
+
 async fn lost_guard_and_ended_term(locker: &Locker) -> (LockGuard, Term) {
     let lock = locker.writer("job");
     let guard = lock.lock().await.unwrap();
@@ -81,21 +105,12 @@ async fn lost_guard_and_ended_term(locker: &Locker) -> (LockGuard, Term) {
     (guard, term)
 }
 
-/// Repeats `elected` until a leader's calls start to use the task's budget.
-async fn use_up_allowance(campaign: &Campaign) {
-    for _ in 0..u16::MAX {
-        let _ = campaign.elected().await;
-    }
-}
-
-/// Asserts that a biased `select!` never prefers a later branch to `call`, whatever budget is left.
-async fn assert_comes_first<F: Future>(call: impl Fn() -> F) {
-    for _ in 0..MANY {
-        tokio::select! {
-            biased;
-            _ = call() => {}
-            () = async {} => panic!("the call should come first"),
-        }
+/// Asserts that a biased `select!` would never prefer a later branch to `call`, whatever budget is left.
+async fn assert_batch_never_yields<F: Future>(call: impl Fn() -> F) {
+    yield_now().await;
+    use_up_budget().await;
+    for item in 0..LARGE_BATCH {
+        assert!(poll_once(call()).await.is_some(), "item {item} yielded");
     }
 }
 
@@ -115,7 +130,7 @@ async fn two_tasks_on_one_worker_take_turns_by_polling_with_try_lock() {
         let tasks = [lock.clone(), lock].map(|lock| {
             tokio::spawn(counting_calls(async move {
                 let _guard = loop {
-                    count_call("try_lock");
+                    count_call("try_lock", MANY);
                     if let Some(guard) = lock.try_lock().await.unwrap() {
                         break guard;
                     }
@@ -129,28 +144,29 @@ async fn two_tasks_on_one_worker_take_turns_by_polling_with_try_lock() {
     }
 }
 
-/// They share one budget, and the holder cannot finish its sleep without any.
-#[tokio::test]
-async fn two_futures_of_one_task_take_turns_by_polling_with_try_lock() {
-    let lock = Locker::in_memory().mutex("job");
-    let take_turn = async || {
-        let _guard = loop {
-            if let Some(guard) = lock.try_lock().await.unwrap() {
-                break guard;
-            }
-            count_call("try_lock");
-        };
-        sleep(Duration::from_millis(5)).await;
-    };
-    let after_the_other = async {
-        yield_now().await;
-        take_turn().await;
-    };
-    let joined = counting_calls(join(after_the_other, take_turn()));
-    within(DEADLINE, "joined futures take turns", joined).await;
-    let unordered = FuturesUnordered::from_iter([take_turn(), take_turn()]);
-    let unordered = counting_calls(unordered.count());
-    within(DEADLINE, "unordered futures take turns", unordered).await;
+#[test]
+fn two_futures_of_one_task_take_turns_by_polling_with_try_lock() {
+    for runtime in [Builder::new_current_thread(), Builder::new_multi_thread()] {
+        assert_returns(runtime, async || {
+            let lock = Locker::in_memory().mutex("job");
+            let take_turn = async || {
+                let _guard = loop {
+                    if let Some(guard) = lock.try_lock().await.unwrap() {
+                        break guard;
+                    }
+                    count_call("try_lock", ENDLESS);
+                };
+                sleep(Duration::from_millis(5)).await;
+            };
+            let after_the_other = async {
+                yield_now().await;
+                take_turn().await;
+            };
+            counting_calls(join(after_the_other, take_turn())).await;
+            let unordered = FuturesUnordered::from_iter([take_turn(), take_turn()]);
+            counting_calls(unordered.count()).await;
+        });
+    }
 }
 
 #[test]
@@ -165,12 +181,8 @@ fn a_runtime_shuts_down_while_a_task_ignores_the_errors_of_a_closed_locker() {
         let counter = Arc::clone(&errors);
         let task = runtime.spawn(counting_calls(async move {
             let (mut watch, campaign) = (lock.watch(), lock.campaign());
-            if call == "elected" {
-                // A leader does not yield at first, which `count_call` would take for a hang.
-                use_up_allowance(&campaign).await;
-            }
             loop {
-                count_call(call);
+                count_call(call, ENDLESS);
                 let has_failed = match call {
                     "changed" => watch.changed().await.is_err(),
                     "elected" => campaign.elected().await.is_err(),
@@ -181,7 +193,7 @@ fn a_runtime_shuts_down_while_a_task_ignores_the_errors_of_a_closed_locker() {
         }));
         runtime.block_on(async {
             locker.close(DEADLINE).await.unwrap();
-            let is_looping = || errors.load(Ordering::Relaxed) > 2 * MANY || task.is_finished();
+            let is_looping = || errors.load(Ordering::Relaxed) > ENDLESS || task.is_finished();
             eventually("the task has ignored many errors", is_looping).await;
         });
         drop(runtime);
@@ -195,7 +207,7 @@ fn a_runtime_shuts_down_while_a_task_ignores_the_errors_of_a_closed_locker() {
 async fn a_batch_that_skips_its_items_after_a_loss_takes_no_step() {
     async fn assert_fails_first<F: Future<Output = Result<(), E>>, E>(call: impl Fn() -> F) {
         use_up_budget().await;
-        for _ in 0..100 * MANY {
+        for _ in 0..ENDLESS {
             let step = lazy(|_| -> Result<(), E> { panic!("the loss should come first") });
             assert!(try_join(call(), step).await.is_err());
         }
@@ -214,16 +226,35 @@ async fn a_batch_that_skips_its_items_after_a_loss_takes_no_step() {
 }
 
 #[tokio::test]
-async fn a_biased_select_takes_no_step_while_a_call_on_a_closed_locker_yields() {
+async fn a_batch_that_skips_its_items_after_close_takes_no_step() {
     let locker = Locker::in_memory();
     let lock = locker.mutex("job");
     locker.close(DEADLINE).await.unwrap();
     let campaign = lock.campaign();
     campaign.elected().await.unwrap_err();
-    assert_comes_first(|| async { lock.watch().changed().await }).await;
-    assert_comes_first(|| campaign.elected()).await;
-    assert_comes_first(|| lock.lock()).await;
-    assert_comes_first(|| lock.holder()).await;
+    assert_batch_never_yields(|| async { lock.watch().changed().await }).await;
+    assert_batch_never_yields(|| campaign.elected()).await;
+    assert_batch_never_yields(|| lock.lock()).await;
+}
+
+#[tokio::test]
+async fn a_job_whose_stop_signal_is_a_watch_takes_no_step_after_close() {
+    let locker = Locker::in_memory();
+    let lock = locker.mutex("job");
+    let mut watches: Vec<_> = (0..200).map(|_| lock.watch()).collect();
+    for watch in &mut watches {
+        watch.changed().await.unwrap();
+    }
+    locker.close(DEADLINE).await.unwrap();
+    // Not even beside a loop that ignores its errors.
+    for _ in 0..ENDLESS {
+        poll_once(lock.lock()).await;
+    }
+    use_up_budget().await;
+    for watch in &mut watches {
+        let signal = poll_once(watch.changed()).await;
+        assert!(matches!(signal, Some(Err(Error::Closed { .. }))));
+    }
 }
 
 #[tokio::test]
@@ -232,8 +263,13 @@ async fn calls_on_a_closed_locker_yield() {
     let locker = connect(&server).await;
     let lock = locker.mutex("job");
     let lease = lock.lock().await.unwrap().into_lease().await.unwrap();
+    let mut watch = lock.watch();
+    watch.changed().await.unwrap();
     locker.close(DEADLINE).await.unwrap();
     assert_loops_yield!(
+        ENDLESS;
+        watch.changed(),
+        lock.watch().changed(),
         lock.lock(),
         lock.try_lock(),
         lock.try_lock_for(TTL),
@@ -256,6 +292,7 @@ async fn calls_that_fail_immediately_in_an_outage_yield() {
     let lock = locker.mutex("job").outage_limit(Duration::ZERO);
     store.set_available(false);
     assert_loops_yield!(
+        MANY;
         lock.try_lock(),
         lock.holder(),
         lock.force_release(),
@@ -267,6 +304,7 @@ async fn calls_that_fail_immediately_in_an_outage_yield() {
 async fn calls_with_invalid_input_yield() {
     let locker = Locker::in_memory();
     assert_loops_yield!(
+        MANY;
         locker.mutex("").lock(),
         locker.mutex("").watch().changed(),
         locker.adopt("not a lease"),
@@ -282,30 +320,33 @@ async fn queries_that_succeed_immediately_yield() {
     let locker = Locker::in_memory();
     let held = locker.mutex("held");
     let _guard = held.lock().await.unwrap();
-    assert_loops_yield!(held.holder(), held.holders(), locker.list(""));
+    assert_loops_yield!(MANY; held.holder(), held.holders(), locker.list(""));
 }
 
-/// Otherwise, `main` could not even get to call `close` on a single worker.
-#[tokio::test]
-async fn a_loop_of_elected_as_the_leader_yields() {
-    let campaign = Locker::in_memory().mutex("leader").campaign();
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_loop_of_elected_as_the_leader_lets_another_task_close_the_locker() {
+    let server = Server::start();
+    let locker = connect(&server).await;
+    let campaign = locker.mutex("leader").campaign();
     campaign.elected().await.unwrap();
-    use_up_allowance(&campaign).await;
-    assert_loops_yield!(campaign.elected());
-    assert_comes_first(|| campaign.elected()).await;
-    assert!(campaign.is_leader());
+    let leader = tokio::spawn(counting_calls(async move {
+        tokio::spawn(async move { locker.close(DEADLINE).await });
+        while campaign.elected().await.is_ok() {
+            count_call("elected", ENDLESS);
+        }
+    }));
+    done(leader).await;
 }
 
 #[tokio::test]
-async fn a_campaign_returns_a_refusal_without_budget() {
+async fn a_campaign_returns_a_refusal_when_a_yield_is_due() {
     let server = Server::start();
     server.command::<()>(&["RPUSH", "leader", "data"]);
     let campaign = connect(&server).await.mutex("leader").campaign();
     let refusal = within(DEADLINE, "`elected` returns the refusal", async {
         loop {
             yield_now().await;
-            use_up_budget().await;
-            if let Some(outcome) = poll_once(campaign.elected()).await {
+            if let Some(outcome) = poll_when_due(campaign.elected()).await {
                 return outcome;
             }
         }
@@ -314,82 +355,93 @@ async fn a_campaign_returns_a_refusal_without_budget() {
     assert!(matches!(refusal, Err(Error::Refused { .. })), "{refusal:?}");
 }
 
-#[tokio::test]
-async fn a_leader_that_checks_its_term_for_each_item_of_a_batch_does_not_look_like_a_follower() {
-    let campaign = Locker::in_memory().mutex("leader").campaign();
-    campaign.elected().await.unwrap();
-    for _ in 0..MANY {
-        poll_once(campaign.elected()).await.unwrap().unwrap();
+#[test]
+fn a_leader_that_checks_its_term_for_each_item_never_looks_like_a_follower() {
+    for mut builder in [Builder::new_current_thread(), Builder::new_multi_thread()] {
+        let runtime = builder.enable_all().build().unwrap();
+        let campaign = Locker::in_memory().mutex("leader").campaign();
+        runtime.block_on(campaign.elected()).unwrap();
+        runtime.block_on(async {
+            for _ in 0..2 {
+                assert_batch_never_yields(|| campaign.elected()).await;
+            }
+        });
+        for _ in 0..ENDLESS {
+            assert!(runtime.block_on(poll_once(campaign.elected())).is_some());
+        }
     }
-    assert!(coop::has_budget_remaining());
 }
 
 #[tokio::test]
-async fn results_that_cancelling_would_lose_are_returned_without_budget() {
+async fn a_task_that_waits_between_refusals_gets_each_one_immediately() {
+    let lock = Locker::in_memory().mutex("job");
+    let _guard = lock.lock().await.unwrap();
+    for _ in 0..MANY {
+        yield_now().await;
+        use_up_budget().await;
+        assert!(poll_once(lock.try_lock()).await.is_some());
+    }
+}
+
+#[tokio::test]
+async fn an_unconstrained_loop_never_yields() {
+    let lock = Locker::in_memory().mutex("job");
+    let _guard = lock.lock().await.unwrap();
+    for _ in 0..MANY {
+        let refusal = poll_once(coop::unconstrained(lock.try_lock())).await;
+        assert!(refusal.is_some());
+    }
+}
+
+#[tokio::test]
+async fn results_that_cancelling_would_lose_never_yield() {
     let locker = Locker::in_memory();
     let lock = locker.mutex("job");
     let campaign = locker.mutex("leader").campaign();
     let term = campaign.elected().await.unwrap();
-    use_up_budget().await;
-    let output = poll_once(lock.run(async |_| 42)).await;
+    let output = poll_when_due(lock.run(async |_| 42)).await;
     assert_eq!(output.unwrap().unwrap(), 42);
-    let output = poll_once(term.run_until_ended(async { 42 })).await;
+    let output = poll_when_due(term.run_until_ended(async { 42 })).await;
     assert_eq!(output.unwrap(), Some(42));
-    let guard = poll_once(lock.lock()).await.unwrap().unwrap();
-    poll_once(guard.renew()).await.unwrap().unwrap();
-    let output = poll_once(guard.run_until_lost(async { 42 })).await;
+    let guard = poll_when_due(lock.lock()).await;
+    let guard = guard.unwrap().unwrap();
+    poll_when_due(guard.renew()).await.unwrap().unwrap();
+    let output = poll_when_due(guard.run_until_lost(async { 42 })).await;
     assert_eq!(output.unwrap().unwrap(), 42);
-    let lease = poll_once(guard.into_lease()).await.unwrap().unwrap();
-    let _adopted = poll_once(locker.adopt(lease)).await.unwrap().unwrap();
-    assert!(poll_once(lock.force_release()).await.unwrap().unwrap());
+    let lease = poll_when_due(guard.into_lease()).await.unwrap().unwrap();
+    let _adopted = poll_when_due(locker.adopt(lease)).await.unwrap().unwrap();
+    assert!(poll_when_due(lock.force_release()).await.unwrap().unwrap());
 }
 
 #[tokio::test]
-async fn close_takes_effect_in_its_first_poll_without_budget() {
+async fn close_takes_effect_in_its_first_poll() {
     let locker = Locker::in_memory();
     let guard = locker.mutex("job").lock().await.unwrap();
-    use_up_budget().await;
-    assert!(poll_once(locker.close(DEADLINE)).await.is_none());
+    poll_when_due(locker.close(DEADLINE)).await;
     until_lost(&guard).await;
 }
 
 /// Otherwise, cancelling the call while it yields would lose them.
 #[tokio::test(start_paused = true)]
-async fn a_watch_returns_a_change_or_an_outage_without_budget() {
+async fn a_watch_returns_a_change_or_an_outage_when_a_yield_is_due() {
     let store = InMemory::new();
     let lock = store.locker().mutex("job").outage_limit(Duration::ZERO);
     let mut watch = lock.watch();
     watch.changed().await.unwrap();
-    let mut without_budget = async || {
+    let mut next_news = async || {
         // The clock is paused, so this ends once the watch has its news.
         sleep(TTL).await;
-        use_up_budget().await;
-        let next = poll_once(watch.changed()).await;
+        let next = poll_when_due(watch.changed()).await;
         next.expect("the call must not yield")
     };
     let _guard = lock.lock().await.unwrap();
-    assert_eq!(without_budget().await.unwrap().holders.len(), 1);
+    assert_eq!(next_news().await.unwrap().holders.len(), 1);
     store.set_available(false);
-    let outage = without_budget().await;
+    let outage = next_news().await;
     assert!(
         matches!(outage, Err(Error::Unavailable { .. })),
         "{outage:?}"
     );
-}
-
-/// Otherwise, a task that checks many watches in turn would never reach the last ones.
-#[tokio::test]
-async fn calls_that_have_to_wait_use_no_budget() {
-    let store = InMemory::new();
-    let _guard = store.locker().mutex("leader").lock().await.unwrap();
-    let lock = store.locker().mutex("leader");
-    let (mut watch, campaign) = (lock.watch(), lock.campaign());
-    watch.changed().await.unwrap();
-    for _ in 0..MANY {
-        assert!(poll_once(watch.changed()).await.is_none());
-        assert!(poll_once(campaign.elected()).await.is_none());
-    }
-    assert!(coop::has_budget_remaining());
 }
 
 #[test]
@@ -413,50 +465,34 @@ fn refused_blocking_calls_return_in_one_poll_of_a_tokio_task() {
 
 /// Such an executor blocks the task, so tokio cannot refill the budget or deliver a deferred wake-up.
 #[test]
-fn another_executor_can_poll_for_a_lock_inside_a_tokio_task() {
-    assert_returns(Builder::new_current_thread(), async || {
-        let lock = Locker::in_memory().mutex("job");
-        let _guard = lock.lock().await.unwrap();
-        block_on(async {
-            for _ in 0..MANY {
-                assert!(lock.try_lock().await.unwrap().is_none());
-                assert!(lock.holder().await.unwrap().is_some());
-            }
-            // The caller's own tokio primitives need what is left of the budget.
-            drop(Mutex::new(()).lock().await);
-        });
-    });
-}
-
-#[test]
-fn calls_under_another_executor_complete_without_budget() {
-    let server = Server::start();
-    let url = server.url();
-    assert_returns(Builder::new_multi_thread(), async move || {
-        for locker in [Locker::connect(url).await.unwrap(), Locker::in_memory()] {
+fn loops_under_another_executor_complete_and_leave_the_whole_budget_to_the_program() {
+    for runtime in [Builder::new_current_thread(), Builder::new_multi_thread()] {
+        assert_returns(runtime, async || {
+            let locker = Locker::in_memory();
             let lock = locker.mutex("job");
-            let guard = lock.lock().await.unwrap();
-            use_up_budget().await;
+            let _guard = lock.lock().await.unwrap();
+            let campaign = locker.mutex("leader").campaign();
+            campaign.elected().await.unwrap();
+            let invalid = locker.mutex("");
+            yield_now().await;
             block_on(async {
-                assert!(lock.try_lock().await.unwrap().is_none());
-                guard.unlock().await.unwrap();
-                let guard = lock.lock().await.unwrap();
-                guard.renew().await.unwrap();
-                assert_eq!(lock.watch().changed().await.unwrap().holders.len(), 1);
-                let lease = guard.into_lease().await.unwrap();
-                locker.adopt(lease).await.unwrap().unlock().await.unwrap();
-                let campaign = lock.campaign();
-                use_up_allowance(&campaign).await;
-                campaign.elected().await.unwrap();
-                campaign.resign().await.unwrap();
-                locker.close(DEADLINE).await.unwrap();
+                for _ in 0..ENDLESS {
+                    campaign.elected().await.unwrap();
+                }
+                for _ in 0..MANY {
+                    assert!(lock.try_lock().await.unwrap().is_none());
+                    invalid.lock().await.unwrap_err();
+                }
+                for _ in 0..TOKIO_BUDGET {
+                    drop(Mutex::new(()).lock().await);
+                }
             });
-        }
-    });
+        });
+    }
 }
 
 #[tokio::test]
-async fn now_or_never_gets_every_immediate_result_and_uses_no_budget() {
+async fn now_or_never_gets_every_immediate_result() {
     let locker = Locker::in_memory();
     let lock = locker.mutex("job");
     let _guard = lock.lock().await.unwrap();
@@ -466,5 +502,4 @@ async fn now_or_never_gets_every_immediate_result_and_uses_no_budget() {
         assert!(lock.holder().now_or_never().is_some());
         assert!(invalid.changed().now_or_never().is_some());
     }
-    assert!(coop::has_budget_remaining());
 }
