@@ -378,7 +378,8 @@ impl Campaign {
         })
     }
 
-    async fn next_term(&self) -> Result<Term, Error> {
+    /// Like `elected`, but never yields instead of returning immediately.
+    pub(crate) async fn next_term(&self) -> Result<Term, Error> {
         self.lock.handle.check_process(Some(self.lock.key.name()))?;
         self.status.resume();
         let mut status = self.status.0.subscribe();

@@ -3,6 +3,7 @@
 pub(crate) mod campaign;
 pub(crate) mod coop;
 mod instrument;
+mod streak;
 #[cfg(feature = "metrics")]
 mod wait_metrics;
 pub(crate) mod watch;

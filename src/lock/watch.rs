@@ -148,7 +148,8 @@ impl Watch {
         })
     }
 
-    async fn next_change(&mut self) -> Result<Holders, Error> {
+    /// Like `changed`, but never yields instead of returning immediately.
+    pub(crate) async fn next_change(&mut self) -> Result<Holders, Error> {
         let outage_limit = self.lock.checked_options()?.outage_limit;
         self.subscribe();
         loop {

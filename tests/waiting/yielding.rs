@@ -10,8 +10,8 @@ use std::thread;
 use std::time::Duration;
 
 use futures_executor::block_on;
-use futures_util::future::{join, lazy, try_join};
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::{join, lazy, select, try_join};
+use futures_util::stream::{FuturesUnordered, repeat_with};
 use futures_util::{FutureExt, StreamExt};
 use redlease::{Error, InMemory, LockGuard, Locker, Term, blocking};
 use testkit::{DEADLINE, Server, eventually, eventually_blocking};
@@ -154,7 +154,8 @@ fn two_futures_of_one_task_take_turns_by_polling_with_try_lock() {
                     if let Some(guard) = lock.try_lock().await.unwrap() {
                         break guard;
                     }
-                    count_call("try_lock", ENDLESS);
+                    // Without a scheduler, it takes more calls on a busy machine.
+                    count_call("try_lock", 10 * ENDLESS);
                 };
                 sleep(Duration::from_millis(5)).await;
             };
@@ -167,6 +168,72 @@ fn two_futures_of_one_task_take_turns_by_polling_with_try_lock() {
             counting_calls(unordered.count()).await;
         });
     }
+}
+
+#[tokio::test]
+async fn a_loop_that_mixes_several_calls_lets_other_tasks_run() {
+    async fn assert_others_run(mut round: impl AsyncFnMut()) {
+        let other = tokio::spawn(async {});
+        let mut rounds = 0;
+        while !other.is_finished() {
+            round().await;
+            rounds += 1;
+            assert!(rounds < 2 * ENDLESS, "the loop must let other tasks run");
+        }
+    }
+    async fn race(first: impl Future, second: impl Future) {
+        select(pin!(first), pin!(second)).await;
+    }
+    let locker = Locker::in_memory();
+    let lock = locker.mutex("job");
+    let _guard = lock.lock().await.unwrap();
+    let campaign = locker.mutex("leader").campaign();
+    campaign.elected().await.unwrap();
+    assert_others_run(async || race(lock.try_lock(), lock.try_lock()).await).await;
+    assert_others_run(async || race(campaign.elected(), lock.try_lock()).await).await;
+    for _ in 0..2 {
+        assert_others_run(async || {
+            lock.try_lock().await.unwrap();
+            poll_once(lock.try_lock()).await;
+        })
+        .await;
+        // Shifts the count, so that the other call is the first to be due.
+        lock.try_lock().await.unwrap();
+    }
+    let mut attempts = repeat_with(|| lock.try_lock()).buffer_unordered(4);
+    assert_others_run(async || drop(attempts.next().await)).await;
+    drop(attempts);
+    locker.close(DEADLINE).await.unwrap();
+    let (mut first, mut second) = (lock.watch(), lock.watch());
+    assert_others_run(async || race(first.changed(), second.changed()).await).await;
+}
+
+/// A buffered stream leaves a call like this behind while the body of its loop runs.
+#[tokio::test]
+async fn a_call_that_stays_unpolled_does_not_keep_later_calls_from_returning() {
+    let lock = Locker::in_memory().mutex("job");
+    let _guard = lock.lock().await.unwrap();
+    let mut unpolled = pin!(lock.try_lock());
+    assert!(poll_when_due(unpolled.as_mut()).await.is_none());
+    poll_once(lock.try_lock()).await;
+    assert!(poll_once(lock.try_lock()).await.is_some());
+}
+
+#[test]
+fn blocking_calls_do_not_keep_a_loop_from_yielding() {
+    let server = Server::start();
+    let mut invalid = blocking::Locker::connect(server.url())
+        .unwrap()
+        .mutex("")
+        .watch();
+    assert_returns(Builder::new_current_thread(), async move || {
+        let lock = Locker::in_memory().mutex("");
+        let mut round = async || {
+            let _ = lock.lock().await;
+            invalid.changed().unwrap_err();
+        };
+        assert_loops_yield!(MANY; round());
+    });
 }
 
 #[test]
@@ -373,14 +440,39 @@ fn a_leader_that_checks_its_term_for_each_item_never_looks_like_a_follower() {
 }
 
 #[tokio::test]
-async fn a_task_that_waits_between_refusals_gets_each_one_immediately() {
+async fn tasks_do_not_yield_because_of_the_refusals_of_their_neighbours() {
     let lock = Locker::in_memory().mutex("job");
     let _guard = lock.lock().await.unwrap();
-    for _ in 0..MANY {
-        yield_now().await;
-        use_up_budget().await;
+    let tasks = [(); 100].map(|()| {
+        let lock = lock.clone();
+        tokio::spawn(async move {
+            for _ in 0..20 {
+                yield_now().await;
+                use_up_budget().await;
+                for _ in 0..5 {
+                    assert!(poll_once(lock.try_lock()).await.is_some());
+                }
+            }
+        })
+    });
+    for task in tasks {
+        done(task).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusals_in_main_do_not_delay_closed_and_are_forgotten_at_a_slower_pace() {
+    let locker = Locker::in_memory();
+    let lock = locker.mutex("job");
+    let _guard = lock.lock().await.unwrap();
+    assert_loops_yield!(10 * ENDLESS; lock.try_lock());
+    for _ in 0..200 {
+        sleep(Duration::from_millis(1)).await;
         assert!(poll_once(lock.try_lock()).await.is_some());
     }
+    assert_loops_yield!(10 * ENDLESS; lock.try_lock());
+    locker.close(DEADLINE).await.unwrap();
+    assert_batch_never_yields(|| lock.lock()).await;
 }
 
 #[tokio::test]
