@@ -25,7 +25,7 @@ pub(crate) enum Repeatable {
     /// A refusal, the answer to a query, or an error other than [`Error::Closed`].
     Answer,
     /// [`Error::Closed`]. A job may race it against its next step, so it only yields once
-    /// the thread has made tens of thousands of such calls.
+    /// the task has made tens of thousands of such calls.
     Closed,
     /// The leader's term. While `elected` yields, the leader looks like a follower to a biased
     /// `select!`, so it also takes tens of thousands of calls.

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Wake, Waker};
-use std::time::Instant;
 
 use tokio::task::{self, yield_now};
 
@@ -18,10 +17,6 @@ const ROUND: u32 = 67;
 /// How many rounds make a long streak, unless one is enough. That covers a batch of 67,000 items, but
 /// an empty loop only needs a fraction of a second.
 const MANY_ROUNDS: u32 = 1_000;
-
-/// Without a scheduler, a streak loses this many rounds per second, so only thousands of calls per second
-/// add up. A higher rate would miss an empty loop on an overloaded machine.
-const ROUNDS_LOST_PER_SECOND: f32 = 100.0;
 
 thread_local! {
     static CALLS: RefCell<Calls> = RefCell::default();
@@ -54,12 +49,11 @@ impl Calls {
     fn count(&mut self, result: Repeatable) -> Option<Yielding> {
         let task = task::try_id();
         if self.task != task {
-            // A task that makes few calls must not yield because of its neighbours.
-            self.task = task;
-            self.yielding = Weak::new();
-            for streak in &mut self.streaks {
-                streak.calls_in_round = 0;
-            }
+            // A task must not yield because of its neighbours.
+            *self = Self {
+                task,
+                ..Self::default()
+            };
         }
         let streak = &mut self.streaks[result as usize];
         streak.calls_in_round += 1;
@@ -81,43 +75,27 @@ impl Calls {
 /// The calls of one kind since tokio's scheduler last checked for I/O and timers. It does so when it
 /// runs out of ready tasks, and after a few dozen polls, so a wait on a busy channel may not end a streak.
 ///
-/// All tasks of the thread add their rounds. Otherwise, two endless loops would each start over at every
-/// turn.
+/// The `block_on` of a multi-threaded runtime has no scheduler, so no streak starts there. We could not
+/// tell a loop that never waits from one that does.
 #[derive(Default)]
 struct Streak {
     calls_in_round: u32,
     rounds: u32,
     is_long: bool,
     marker: Weak<Marker>,
-    /// When the last round without a scheduler ended.
-    last_round: Option<Instant>,
 }
 
 impl Streak {
     fn end_round(&mut self, result: Repeatable) {
         self.calls_in_round = 0;
-        self.rounds = (self.rounds + 1).min(MANY_ROUNDS);
-        if self.is_marked() {
-            self.is_long = result == Repeatable::Answer || self.rounds == MANY_ROUNDS;
-            return;
-        }
-        self.marker = Marker::defer();
-        // The `block_on` of a multi-threaded runtime has no scheduler, but a loop there can still
-        // starve the rest of a `join!`, a `timeout` or a `LocalSet`. We can only recognize that loop by
-        // its speed. A busy leader can be as fast, so it never yields there.
-        if self.is_marked() || result == Repeatable::Term {
-            self.rounds = 0;
+        if self.marker.strong_count() > 0 {
+            self.rounds = self.rounds.saturating_add(1);
+            self.is_long = result == Repeatable::Answer || self.rounds >= MANY_ROUNDS;
         } else {
-            let now = Instant::now();
-            let time = now - self.last_round.replace(now).unwrap_or(now);
-            let lost = time.as_secs_f32() * ROUNDS_LOST_PER_SECOND;
-            self.rounds = self.rounds.saturating_sub(lost as u32);
+            self.marker = Marker::defer();
+            self.rounds = 0;
+            self.is_long = false;
         }
-        self.is_long = self.rounds == MANY_ROUNDS;
-    }
-
-    fn is_marked(&self) -> bool {
-        self.marker.strong_count() > 0
     }
 }
 

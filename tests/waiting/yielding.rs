@@ -144,30 +144,27 @@ async fn two_tasks_on_one_worker_take_turns_by_polling_with_try_lock() {
     }
 }
 
-#[test]
-fn two_futures_of_one_task_take_turns_by_polling_with_try_lock() {
-    for runtime in [Builder::new_current_thread(), Builder::new_multi_thread()] {
-        assert_returns(runtime, async || {
-            let lock = Locker::in_memory().mutex("job");
-            let take_turn = async || {
-                let _guard = loop {
-                    if let Some(guard) = lock.try_lock().await.unwrap() {
-                        break guard;
-                    }
-                    // Without a scheduler, it takes more calls on a busy machine.
-                    count_call("try_lock", 10 * ENDLESS);
-                };
-                sleep(Duration::from_millis(5)).await;
-            };
-            let after_the_other = async {
-                yield_now().await;
-                take_turn().await;
-            };
-            counting_calls(join(after_the_other, take_turn())).await;
-            let unordered = FuturesUnordered::from_iter([take_turn(), take_turn()]);
-            counting_calls(unordered.count()).await;
-        });
-    }
+#[tokio::test]
+async fn two_futures_of_one_task_take_turns_by_polling_with_try_lock() {
+    let lock = Locker::in_memory().mutex("job");
+    let take_turn = async || {
+        let _guard = loop {
+            if let Some(guard) = lock.try_lock().await.unwrap() {
+                break guard;
+            }
+            count_call("try_lock", MANY);
+        };
+        sleep(Duration::from_millis(5)).await;
+    };
+    let after_the_other = async {
+        yield_now().await;
+        take_turn().await;
+    };
+    let joined = counting_calls(join(after_the_other, take_turn()));
+    within(DEADLINE, "joined futures take turns", joined).await;
+    let unordered = FuturesUnordered::from_iter([take_turn(), take_turn()]);
+    let unordered = counting_calls(unordered.count());
+    within(DEADLINE, "unordered futures take turns", unordered).await;
 }
 
 #[tokio::test]
@@ -461,18 +458,30 @@ async fn tasks_do_not_yield_because_of_the_refusals_of_their_neighbours() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refusals_in_main_do_not_delay_closed_and_are_forgotten_at_a_slower_pace() {
+async fn a_main_function_that_waits_between_batches_takes_no_step_after_close() {
     let locker = Locker::in_memory();
     let lock = locker.mutex("job");
-    let _guard = lock.lock().await.unwrap();
-    assert_loops_yield!(10 * ENDLESS; lock.try_lock());
-    for _ in 0..200 {
-        sleep(Duration::from_millis(1)).await;
-        assert!(poll_once(lock.try_lock()).await.is_some());
-    }
-    assert_loops_yield!(10 * ENDLESS; lock.try_lock());
     locker.close(DEADLINE).await.unwrap();
-    assert_batch_never_yields(|| lock.lock()).await;
+    for _ in 0..3 {
+        assert_batch_never_yields(|| lock.lock()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_batch_takes_no_step_after_close_because_of_another_task() {
+    let locker = Locker::in_memory();
+    let lock = locker.mutex("job");
+    locker.close(DEADLINE).await.unwrap();
+    let same_lock = lock.clone();
+    let batch = tokio::spawn(async move {
+        for _ in 0..MANY {
+            assert!(poll_once(same_lock.lock()).await.is_some());
+        }
+    });
+    for _ in 0..ENDLESS {
+        poll_once(lock.lock()).await;
+    }
+    done(batch).await;
 }
 
 #[tokio::test]
