@@ -13,8 +13,6 @@ use std::future::ready;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use tokio::task::coop::{RestoreOnPending, has_budget_remaining, poll_proceed};
-
 use crate::error::Error;
 use crate::lock::streak::{Yielding, count_call};
 use crate::util::precompiled::Precompiled;
@@ -118,27 +116,5 @@ fn must_yield(context: &mut Context<'_>, result: Repeatable) -> Option<Yielding>
     if context.waker().data().is_null() {
         return None;
     }
-    count_call(result).filter(|_| !is_unconstrained(context))
-}
-
-/// Returns `true` outside of tokio, and in `tokio::task::coop::unconstrained`.
-fn is_unconstrained(context: &mut Context<'_>) -> bool {
-    // tokio does not tell us, so we try to take more units than any budget has. Dropping the first
-    // one restores the budget to what it was.
-    let Some(_first) = take_unit(context) else {
-        return false;
-    };
-    (0..u8::MAX).all(|_| {
-        take_unit(context)
-            .inspect(|unit| unit.made_progress())
-            .is_some()
-    })
-}
-
-fn take_unit(context: &mut Context<'_>) -> Option<RestoreOnPending> {
-    // Check first, because `poll_proceed` would schedule a second wake-up.
-    match has_budget_remaining().then(|| poll_proceed(context))? {
-        Poll::Ready(unit) => Some(unit),
-        Poll::Pending => None,
-    }
+    count_call(context, result)
 }

@@ -16,7 +16,7 @@ use futures_util::{FutureExt, StreamExt};
 use redlease::{Error, InMemory, LockGuard, Locker, Term, blocking};
 use testkit::{DEADLINE, Server, eventually, eventually_blocking};
 use tokio::runtime::Builder;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, mpsc};
 use tokio::task::{coop, yield_now};
 use tokio::time::sleep;
 
@@ -482,6 +482,96 @@ async fn a_batch_takes_no_step_after_close_because_of_another_task() {
         poll_once(lock.lock()).await;
     }
     done(batch).await;
+}
+
+/// The runtime never goes idle here. With a capacity of one, the task waits for each batch, and with
+/// more, it never does.
+#[test]
+fn batches_from_a_busy_channel_do_not_add_up() {
+    async fn assert_never_yields<F: Future>(batch: usize, call: impl Fn() -> F) {
+        const BATCHES: usize = 8;
+        for capacity in [1, BATCHES] {
+            let (sender, mut batches) = mpsc::channel(capacity);
+            tokio::spawn(async move {
+                for _ in 0..BATCHES {
+                    sender.send(0..batch).await.unwrap();
+                }
+            });
+            while let Some(items) = batches.recv().await {
+                for item in items {
+                    assert!(poll_once(call()).await.is_some(), "item {item} yielded");
+                }
+            }
+        }
+    }
+    for mut builder in [Builder::new_current_thread(), Builder::new_multi_thread()] {
+        let runtime = builder.worker_threads(1).enable_all().build().unwrap();
+        let task = runtime.spawn(async {
+            let locker = Locker::in_memory();
+            let lock = locker.mutex("leader");
+            let campaign = lock.campaign();
+            campaign.elected().await.unwrap();
+            assert_never_yields(LARGE_BATCH / 4, || campaign.elected()).await;
+            assert_never_yields(150, || lock.try_lock()).await;
+            locker.close(DEADLINE).await.unwrap();
+            assert_never_yields(LARGE_BATCH / 4, || lock.lock()).await;
+        });
+        runtime.block_on(task).unwrap();
+    }
+}
+
+/// The scheduler only checks for I/O and timers after a few dozen polls, so those have to be short.
+#[tokio::test]
+async fn an_endless_loop_soon_lets_the_scheduler_check_for_io() {
+    let locker = Locker::in_memory();
+    let lock = locker.mutex("job");
+    locker.close(DEADLINE).await.unwrap();
+    let next_check = tokio::spawn(yield_now());
+    let task = tokio::spawn(async move {
+        for _ in 0..2 * ENDLESS {
+            lock.lock().await.unwrap_err();
+        }
+        assert!(next_check.is_finished());
+    });
+    task.await.unwrap();
+}
+
+#[tokio::test]
+async fn two_endless_loops_on_one_thread_both_yield() {
+    let locker = Locker::in_memory();
+    locker.close(DEADLINE).await.unwrap();
+    let loops = [(); 2].map(|()| {
+        let lock = locker.mutex("job");
+        tokio::spawn(counting_calls(async move {
+            for _ in 0..2 * ENDLESS {
+                count_call("lock", ENDLESS);
+                lock.lock().await.unwrap_err();
+            }
+        }))
+    });
+    for task in loops {
+        task.await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn loops_leave_at_most_one_task_in_a_runtime_that_nobody_drives() {
+    let idle = Builder::new_current_thread().build().unwrap();
+    for _ in 0..3 {
+        let invalid = Locker::in_memory().mutex("");
+        let idle = idle.handle().clone();
+        let mut calls = Box::pin(async move {
+            assert_loops_yield!(MANY; invalid.lock());
+        });
+        let task = tokio::spawn(poll_fn(move |context| {
+            let _entered = idle.enter();
+            calls.as_mut().poll(context)
+        }));
+        task.await.unwrap();
+    }
+    let tasks = idle.metrics().num_alive_tasks();
+    idle.shutdown_background();
+    assert!(tasks <= 1, "{tasks} tasks");
 }
 
 #[tokio::test]
