@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::coop::{RestoreOnPending, has_budget_remaining, poll_proceed};
 use tokio::task::{self, yield_now};
 
@@ -32,6 +32,9 @@ const FEW_ROUNDS: u32 = 4;
 /// How many rounds make a long streak of the other kinds. That covers a batch of about 67,000 items,
 /// but an empty loop gets there in a fraction of a second.
 const MANY_ROUNDS: u32 = 1_000;
+
+/// How many times a `LocalSet` polls its tasks before it returns to the scheduler.
+const LOCAL_SET_POLLS: u32 = 61;
 
 thread_local! {
     static CALLS: RefCell<Calls> = RefCell::default();
@@ -128,9 +131,21 @@ impl Streak {
         self.budget = budget;
         self.is_long = match result {
             Repeatable::Answer => self.rounds >= FEW_ROUNDS,
+            // Each poll of a `LocalSet` may have been a batch. `Closed` cannot allow for that, since it
+            // would hold up the exit of the process.
+            Repeatable::Term if may_be_in_local_set() => {
+                self.rounds >= MANY_ROUNDS * LOCAL_SET_POLLS
+            }
             Repeatable::Closed | Repeatable::Term => self.rounds >= MANY_ROUNDS,
         };
     }
+}
+
+/// We see no sign when such a task waits, and tokio does not tell us which tasks they are.
+fn may_be_in_local_set() -> bool {
+    let is_current_thread =
+        |runtime: Handle| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread;
+    task::try_id().is_some() && Handle::try_current().is_ok_and(is_current_thread)
 }
 
 /// A waker that the scheduler holds until it next checks for I/O and timers.

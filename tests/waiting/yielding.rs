@@ -17,7 +17,7 @@ use redlease::{Error, InMemory, LockGuard, Locker, Term, blocking};
 use testkit::{DEADLINE, Server, eventually, eventually_blocking};
 use tokio::runtime::Builder;
 use tokio::sync::{Mutex, mpsc};
-use tokio::task::{coop, yield_now};
+use tokio::task::{LocalSet, coop, yield_now};
 use tokio::time::sleep;
 
 use crate::common::waiters::*;
@@ -31,7 +31,7 @@ const MANY: usize = 1_000;
 /// A batch that gets `Error::Closed` or the leader's term this often does not yield.
 const LARGE_BATCH: usize = 60_000;
 
-/// Any loop that takes part has yielded after this many calls.
+/// Almost any loop that takes part has yielded after this many calls.
 const ENDLESS: usize = 100_000;
 
 tokio::task_local! {
@@ -518,6 +518,39 @@ fn batches_from_a_busy_channel_do_not_add_up() {
         });
         runtime.block_on(task).unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_leader_in_a_local_set_never_looks_like_a_follower() {
+    let campaign = Locker::in_memory().mutex("leader").campaign();
+    campaign.elected().await.unwrap();
+    let (sender, mut batches) = mpsc::channel(1);
+    let tasks = LocalSet::new();
+    tasks.spawn_local(async move {
+        for _ in 0..8 {
+            sender.send(0..LARGE_BATCH).await.unwrap();
+        }
+    });
+    let leader = tasks.spawn_local(async move {
+        while let Some(items) = batches.recv().await {
+            for item in items {
+                let term = poll_once(campaign.elected()).await;
+                assert!(term.is_some(), "item {item} yielded");
+            }
+        }
+    });
+    tasks.run_until(leader).await.unwrap();
+}
+
+/// Such a task could be in a `LocalSet`, so it takes millions of calls.
+#[tokio::test]
+async fn a_leader_yields_in_a_task_of_a_current_thread_runtime() {
+    let campaign = Locker::in_memory().mutex("leader").campaign();
+    campaign.elected().await.unwrap();
+    let leader = tokio::spawn(async move {
+        assert_loops_yield!(50 * ENDLESS; campaign.elected());
+    });
+    leader.await.unwrap();
 }
 
 /// The scheduler only checks for I/O and timers after a few dozen polls, so those have to be short.
