@@ -26,7 +26,7 @@ pub(crate) enum Repeatable {
     /// the task has made tens of thousands of such calls.
     Closed,
     /// The leader's term. While `elected` yields, the leader looks like a follower to a biased
-    /// `select!`, so it also takes tens of thousands of calls.
+    /// `select!`, so it takes at least as many calls.
     Term,
 }
 

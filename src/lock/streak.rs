@@ -29,8 +29,8 @@ const ROUND: u32 = 67;
 /// probe starts after one of them, so this covers a batch of 200 items.
 const FEW_ROUNDS: u32 = 4;
 
-/// How many rounds make a long streak of the other kinds. That covers a batch of about 67,000 items,
-/// but an empty loop gets there in a fraction of a second.
+/// How many rounds usually make a long streak of the other kinds. That covers a batch of about 67,000
+/// items, but an empty loop gets there in a fraction of a second.
 const MANY_ROUNDS: u32 = 1_000;
 
 /// How many times a `LocalSet` polls its tasks before it returns to the scheduler.
@@ -141,7 +141,7 @@ impl Streak {
     }
 }
 
-/// We see no sign when such a task waits, and tokio does not tell us which tasks they are.
+/// The probe cannot see a task of a `LocalSet` wait, and tokio does not tell us which tasks those are.
 fn may_be_in_local_set() -> bool {
     let is_current_thread =
         |runtime: Handle| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread;
