@@ -48,7 +48,13 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       # The toolchain is pinned so that new lints do not fail unrelated changes.
-      - run: rustup toolchain install 1.95.0 --component clippy,rustfmt && rustup default 1.95.0
+      - run: rustup toolchain install 1.100.1 --component clippy,rustfmt && rustup default 1.100.1
+      - if: matrix.command == '.ci/full other_systems'
+        run: rustup target add x86_64-pc-windows-msvc aarch64-apple-darwin
+      - if: matrix.command == '.ci/full other_libraries'
+        uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # Caches the compiled dependencies. This must follow the toolchain step, because the key includes the Rust
       # version. All jobs share one cache, since a cache for each would exceed the repository's storage limit.
       - uses: Swatinem/rust-cache@v2

@@ -384,7 +384,7 @@ async fn a_degraded_quorum_skips_a_lock_whose_holder_keeps_changing() {
     let _guard = hold(&locker, "steady").await;
     // Each holder has reached only one of the two servers.
     let change_hands = async {
-        for holder in 0.. {
+        for holder in 0..u64::MAX {
             let value = format!("{UUID}:{holder}");
             servers.0[0].command::<()>(&["SET", "busy", &value, "PX", MINUTE]);
             tokio::time::sleep(Duration::from_millis(20)).await;

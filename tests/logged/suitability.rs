@@ -2,7 +2,6 @@
 //! may lose locks.
 
 use std::error::Error as _;
-use std::ops::RangeInclusive;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
@@ -15,12 +14,13 @@ use crate::common::{logs, rules};
 const EVICTION: &str = "may evict locks";
 const REPLICA: &str = "is a replica that takes writes";
 
-/// Starts a cluster with one server for each entry in `shares`, which lists that server's slots.
-async fn cluster(shares: &[&[RangeInclusive<u16>]]) -> Vec<Server> {
+/// Starts a cluster with one server for each entry in `shares`, which lists the first and last
+/// slot of each of that server's ranges.
+async fn cluster(shares: &[&[(u16, u16)]]) -> Vec<Server> {
     let mut servers: Vec<Server> = Vec::new();
     for (number, share) in shares.iter().enumerate() {
         let server = Server::with(&["--cluster-enabled", "yes"]);
-        let slots = share.iter().flat_map(Clone::clone);
+        let slots = share.iter().flat_map(|&(first, last)| first..=last);
         let slots: Vec<String> = slots.map(|slot| slot.to_string()).collect();
         let mut words = vec!["CLUSTER", "ADDSLOTS"];
         words.extend(slots.iter().map(String::as_str));
@@ -56,9 +56,9 @@ fn assert_names_cluster(error: &Error) {
 #[tokio::test]
 async fn connect_refuses_a_node_of_a_cluster_with_several_masters() {
     let layouts = [
-        [&[0..=8191][..], &[8192..=16383]],
-        [&[0..=5000, 12000..=16383], &[5001..=11999]],
-        [&[0..=0], &[1..=16383]],
+        [&[(0, 8191)][..], &[(8192, 16383)]],
+        [&[(0, 5000), (12000, 16383)], &[(5001, 11999)]],
+        [&[(0, 0)], &[(1, 16383)]],
     ];
     for servers in join_all(layouts.iter().map(|shares| cluster(shares))).await {
         for server in &servers {
@@ -89,7 +89,7 @@ async fn connect_refuses_a_node_of_a_cluster_with_several_masters() {
 
 #[tokio::test]
 async fn connect_accepts_a_cluster_node_that_owns_the_slot_of_the_prefix() {
-    let servers = cluster(&[&[0..=8191], &[8192..=16383]]).await;
+    let servers = cluster(&[&[(0, 8191)], &[(8192, 16383)]]).await;
     let slot: u16 = servers[0].command(&["CLUSTER", "KEYSLOT", "{app}"]);
     let (with, without) = match slot {
         0..=8191 => (&servers[0], &servers[1]),

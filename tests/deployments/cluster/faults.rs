@@ -303,8 +303,8 @@ async fn a_hung_master_fails_over_after_idle_connections_to_the_others_closed() 
     let cluster = with_replicas(false);
     let locker = locker(&cluster).await;
     let slot = cluster.slots_of(0)[0];
-    for healthy in 1..3 {
-        cluster.nodes[healthy].command::<()>(&["CLIENT", "KILL", "TYPE", "pubsub"]);
+    for healthy in &cluster.nodes[1..3] {
+        healthy.command::<()>(&["CLIENT", "KILL", "TYPE", "pubsub"]);
     }
     cluster.nodes[0].freeze();
     cluster.switched(slot, 0).await;

@@ -216,16 +216,16 @@ async fn p2_servers_that_come_back_empty_one_after_the_other_are_repaired() {
     })
     .await;
     for _ in 0..2 {
-        for index in 0..3 {
-            servers.0[index].restart();
+        for server in &mut servers.0 {
+            server.restart();
             eventually("the key is restored on the restarted server", || {
                 guard.ensure_held().unwrap();
-                servers.0[index].get(lock.key()).is_some()
+                server.get(lock.key()).is_some()
             })
             .await;
             // Once another renewal has started, the one that found the key missing has finished.
             // Until then, losing a second server would mean losing the majority.
-            let renewals = || servers.0[index].calls("pexpire");
+            let renewals = || server.calls("pexpire");
             let before = renewals();
             eventually("the restarted server has seen two more renewals", || {
                 renewals() >= before + 2

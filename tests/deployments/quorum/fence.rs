@@ -82,10 +82,10 @@ async fn p8_a_token_granted_by_one_server_is_written_back_to_a_majority() {
         "the token {first} must exceed the counters of a majority"
     );
     assert!(count_reserved(&servers, &lock, first) >= 2);
-    for silent in 0..3 {
-        servers.0[silent].freeze();
+    for silent in &servers.0 {
+        silent.freeze();
         assert!(token(&lock).await > first);
-        servers.0[silent].thaw();
+        silent.thaw();
     }
 }
 

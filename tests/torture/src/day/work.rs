@@ -166,13 +166,13 @@ impl User {
     }
 
     async fn contend(self, lock: Lock) {
-        for round in 0.. {
+        for round in 0..u64::MAX {
             self.use_once(&lock, CONTENDED_TIME, round).await;
         }
     }
 
     async fn run_jobs(self, locker: Locker, prefix: String) {
-        for round in 0.. {
+        for round in 0..u64::MAX {
             let lock = locker.mutex(format!("{prefix}:{round}"));
             self.use_once(&lock, JOB_TIME, round).await;
         }
