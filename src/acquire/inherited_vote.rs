@@ -9,11 +9,11 @@
 //! quorum sees one call that was never cancelled. It only does so if it wants the same lease and can
 //! wait for the replies, and otherwise undoes the claim (P10).
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use scopeguard::ScopeGuard;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -60,9 +60,9 @@ impl Contender<'_> {
         &mut self,
         heartbeat: QuorumHeartbeat,
     ) -> Result<HeartbeatReply, Fault> {
-        let mut heartbeat = scopeguard::guard(heartbeat, |it| self.offer_if_nominated(it));
+        let mut heartbeat = DropGuard::new(heartbeat, |it| self.offer_if_nominated(it));
         let reply = heartbeat.reply.as_mut().await;
-        ScopeGuard::into_inner(heartbeat);
+        DropGuard::dismiss(heartbeat);
         reply
     }
 

@@ -5,6 +5,7 @@ use std::error::Error as _;
 use std::fmt;
 use std::future::pending;
 use std::mem;
+use std::mem::DropGuard;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::pin::pin;
 use std::sync::Arc;
@@ -211,7 +212,7 @@ impl Lock {
         // The task is dropped when the watchdog stops. Mark the campaign as over then, so that
         // callers of `elected` don't wait forever (D2).
         let closed = Status::Ended(Error::closed(self.key.name()));
-        let on_end = scopeguard::guard(status.clone(), |status| drop(status.replace(closed)));
+        let on_end = DropGuard::new(status.clone(), |status| drop(status.replace(closed)));
         self.handle.spawn_boxed(async move {
             task.await;
             drop(on_end);

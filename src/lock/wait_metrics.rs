@@ -1,7 +1,8 @@
 //! Counts the waits of calls that time out or are cancelled, for the metrics. The watchdog counts
 //! calls that are still waiting (`table/wait_tracker.rs`).
 
-use scopeguard::ScopeGuard;
+use std::mem::DropGuard;
+
 use tokio::time::Instant;
 
 use crate::acquire::wait::Wait;
@@ -21,7 +22,7 @@ impl Lock {
         let (core, key) = (&self.handle, self.key.name());
         let may_wait = !matches!(wait, Wait::TryOnce | Wait::TryOnceChecked);
         // Declared first, so that a cancelled call leaves the queue before the recorder is called.
-        let on_abandoned = scopeguard::guard(Instant::now(), |began| {
+        let on_abandoned = DropGuard::new(Instant::now(), |began| {
             if may_wait && !core.is_forked() && core.abandoned_waits.add(key, self.kind, began) {
                 record(Measurement::Problem(Problem::LongWait));
             }
@@ -30,10 +31,10 @@ impl Lock {
         match outcome {
             Ok(None) => drop(on_abandoned),
             Ok(Some(_)) => {
-                ScopeGuard::into_inner(on_abandoned);
+                DropGuard::dismiss(on_abandoned);
                 core.abandoned_waits.on_acquired(key, self.kind);
             }
-            Err(_) => _ = ScopeGuard::into_inner(on_abandoned),
+            Err(_) => _ = DropGuard::dismiss(on_abandoned),
         }
         outcome
     }

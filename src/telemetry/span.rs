@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::pin::Pin;
 
 use tracing::Id;
@@ -89,7 +90,7 @@ fn enter(span: &tracing::Span) -> impl Drop {
         outside,
     };
     let before = INNERMOST.replace(Some(innermost));
-    scopeguard::guard((entered, before), |(entered, before)| {
+    DropGuard::new((entered, before), |(entered, before)| {
         INNERMOST.set(before);
         catch_panic(|| drop(entered));
     })

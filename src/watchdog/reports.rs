@@ -4,6 +4,7 @@
 //! counted.
 
 use std::collections::hash_map::Entry;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -151,7 +152,7 @@ impl LockerCore {
             Entry::Vacant(others) => _ = others.insert(Vec::new()),
         }
         // If the runtime shuts down, this is dropped early and still reports the summary.
-        let summary = scopeguard::guard(Arc::clone(&self.incidents), move |incidents| {
+        let summary = DropGuard::new(Arc::clone(&self.incidents), move |incidents| {
             let others = incidents.lock().remove(&incident);
             report_incident_summary(incident, others.unwrap_or_default());
         });

@@ -2,6 +2,7 @@
 //! renews those that are due, checks on waiters, and then sleeps.
 
 use std::io;
+use std::mem::DropGuard;
 use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::thread;
@@ -38,7 +39,7 @@ impl LockerCore {
         let runtime = catch_unwind(|| runtime::Builder::new_current_thread().enable_all().build())
             .unwrap_or_else(|panic| Err(io::Error::other(panic_message(&*panic))));
         // Dropping a `Runtime` panics in async code, but `shutdown_background` works anywhere.
-        let runtime = scopeguard::guard(runtime?, Runtime::shutdown_background);
+        let runtime = DropGuard::new(runtime?, Runtime::shutdown_background);
         let core = Self::new(runtime.handle().clone(), backend, table, clock, settings);
         let close_on_exit = CloseOnExit(Arc::clone(&core));
         thread::Builder::new()

@@ -1,6 +1,7 @@
 //! A job that counts its own steps, and the ways to run it under a lock.
 
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
@@ -79,7 +80,7 @@ impl Job {
         let (dropped, was_cancelled) = oneshot::channel();
         let mut running = run(Box::new(move |ended| {
             started.send(ended.clone()).unwrap();
-            let on_drop = scopeguard::guard(ended, |ended| {
+            let on_drop = DropGuard::new(ended, |ended| {
                 let _ = dropped.send(ended.is_cancelled());
             });
             let step = move |_: &mut Context<'_>| {

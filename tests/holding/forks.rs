@@ -10,6 +10,7 @@ use std::fmt::Debug;
 use std::fs::{self, File};
 use std::future::Future;
 use std::io::Write;
+use std::mem::DropGuard;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::exit;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -265,7 +266,7 @@ fn fork_while_a_name_is_in_use(name: &str) {
     plain.holder().unwrap();
     let (has_started, should_stop) = (AtomicBool::new(false), AtomicBool::new(false));
     thread::scope(|scope| {
-        let _stop = scopeguard::guard((), |()| should_stop.store(true, Ordering::Relaxed));
+        let _stop = DropGuard::new((), |()| should_stop.store(true, Ordering::Relaxed));
         scope.spawn(|| {
             has_started.store(true, Ordering::Relaxed);
             while !should_stop.load(Ordering::Relaxed) {

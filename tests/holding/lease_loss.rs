@@ -1,6 +1,7 @@
 //! Tests for how and when a guard is lost, against a real server.
 
 use std::error::Error as _;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
@@ -155,7 +156,7 @@ fn with_blocked_workers(server: &Server, ttl: Duration, check: impl FnOnce(&Lock
     }
     blocked.wait();
     // Dropping the runtime waits for its workers, so also unblock them if the check panics.
-    scopeguard::defer! { done.store(true, Ordering::SeqCst) }
+    let _unblock = DropGuard::new((), |()| done.store(true, Ordering::SeqCst));
     check(&guard);
 }
 

@@ -1,5 +1,6 @@
 //! Pauses and backlogs in this process must not be mistaken for Redis outages.
 
+use std::mem::DropGuard;
 use std::process::Child;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -100,7 +101,7 @@ async fn p13_a_waiter_keeps_waiting_after_its_process_was_paused() {
     proxy.set(DELAY, DELAY);
     let mut command = child_process(module_path!());
     let child = command.env(CHILD_URL, proxy.url()).spawn().unwrap();
-    let mut child = scopeguard::guard(child, |mut child: Child| {
+    let mut child = DropGuard::new(child, |mut child: Child| {
         let _ = child.kill();
         let _ = child.wait();
     });

@@ -1,5 +1,6 @@
 //! A job whose process was stopped for longer than its lease does not continue when it resumes.
 
+use std::mem::DropGuard;
 use std::process::Child;
 use std::time::Duration;
 
@@ -66,7 +67,7 @@ async fn p16_a_stopped_process_takes_no_step_alongside_the_next_holder() {
     let mut command = child_process(module_path!());
     command.env(PARENT, listener.local_addr().unwrap().to_string());
     let child = command.env(URL, server.url()).spawn().unwrap();
-    let child = scopeguard::guard(child, |mut child: Child| {
+    let child = DropGuard::new(child, |mut child: Child| {
         let _ = child.kill();
         let _ = child.wait();
     });

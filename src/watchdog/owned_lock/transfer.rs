@@ -1,10 +1,10 @@
 //! Gives a lock away so that another process can adopt it. The lock gets a new value that belongs
 //! to no guard.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
-use scopeguard::ScopeGuard;
 use tokio::time::{Instant, sleep_until};
 
 use crate::backend::retry::RetryBudget;
@@ -73,7 +73,7 @@ impl SingleKeyLock {
         let support = core.backend.supports(Feature::Transfer);
         support.map_err(|why| Error::invalid(Some(name), why))?;
         // The new claim may hold the lock even if this call fails or is cancelled.
-        let undo = scopeguard::guard(Arc::clone(claim), |claim| core.queue_release(claim));
+        let undo = DropGuard::new(Arc::clone(claim), |claim| core.queue_release(claim));
         let lease_end = Instant::now() + self.lease().remaining();
         let mut budget = RetryBudget::for_caller(outage_limit).with_deadline(Some(lease_end));
         loop {
@@ -84,7 +84,7 @@ impl SingleKeyLock {
                 .await
             {
                 Ok(Adoption::Adopted { .. }) => {
-                    ScopeGuard::into_inner(undo);
+                    DropGuard::dismiss(undo);
                     return Ok(());
                 }
                 Ok(Adoption::Lost(reason)) => {

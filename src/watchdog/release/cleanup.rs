@@ -1,9 +1,9 @@
 //! Repeats a release in cases where one may not be enough. `CleanupPlan` lists those cases and
 //! makes the decisions. This module reports events to the plan and performs the actions it returns.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 
-use scopeguard::ScopeGuard;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::Claim;
@@ -87,12 +87,12 @@ impl LockerCore {
             return self.handle_cleanup_event(claim, Event::CallerShuttingDown);
         }
         let owned = (Arc::clone(self), Arc::clone(claim));
-        let if_runtime_ends = scopeguard::guard(owned, |(core, claim)| {
+        let if_runtime_ends = DropGuard::new(owned, |(core, claim)| {
             core.handle_cleanup_event(&claim, Event::CallerShuttingDown);
         });
         tokio::spawn(async move {
             remaining_replies.await;
-            let (core, claim) = ScopeGuard::into_inner(if_runtime_ends);
+            let (core, claim) = DropGuard::dismiss(if_runtime_ends);
             core.handle_cleanup_event(&claim, Event::AllServersReplied);
         });
     }

@@ -21,6 +21,7 @@
 //!   release has finished, before it reports the lock as taken (P13).
 
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -77,7 +78,7 @@ impl PipelinedRelease {
         let has_releases = !pending.is_empty();
         let attempt = has_releases.then(|| -> BoxFuture<'static, ()> {
             let release = Release::of(core, Requester::Holder, pending);
-            let mut release = scopeguard::guard(release, Release::queue_for_watchdog);
+            let mut release = DropGuard::new(release, Release::queue_for_watchdog);
             // Errors can be ignored here, because the watchdog retries and reports persistent
             // faults (A1).
             Box::pin(async move { _ = release.send(|| ()).await })

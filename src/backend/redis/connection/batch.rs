@@ -25,6 +25,7 @@
 use std::future::{Future, poll_fn};
 use std::iter;
 use std::mem;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::Poll;
@@ -33,7 +34,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use redis::{Cmd, Value};
-use scopeguard::ScopeGuard;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -165,10 +165,10 @@ impl Batches {
         if is_first {
             // If the runtime has shut down, the task is dropped without running. The guard then
             // sends the requests, so that their callers get an error.
-            let batches = scopeguard::guard(Arc::clone(self), |batches| batches.send_collected());
+            let batches = DropGuard::new(Arc::clone(self), |batches| batches.send_collected());
             self.transport.spawn_for_any_worker(async move {
                 yield_to_ready_tasks().await;
-                let deliveries = ScopeGuard::into_inner(batches).send_batches();
+                let deliveries = DropGuard::dismiss(batches).send_batches();
                 join_all(deliveries).await;
             });
         }

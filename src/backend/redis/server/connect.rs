@@ -1,5 +1,6 @@
 //! Connects to the server, and checks once that it is suitable for locks.
 
+use std::mem::DropGuard;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -19,10 +20,11 @@ impl Server {
     pub(super) async fn connect(&self, watchdog: &Handle, timeout: Duration) -> Result<(), Fault> {
         let deadline = Instant::now() + timeout;
         // This also runs if the call is cancelled.
-        scopeguard::defer! {
+        let _on_end = DropGuard::new((), |()| {
             let is_checked = self.is_checked.load(Ordering::Relaxed);
-            self.has_unchecked_risks.store(!is_checked, Ordering::Relaxed);
-        }
+            self.has_unchecked_risks
+                .store(!is_checked, Ordering::Relaxed);
+        });
         self.router.connect(watchdog, deadline).await?;
         if self.is_checked.load(Ordering::Relaxed) {
             return Ok(());
