@@ -44,7 +44,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          # `.ci/full` builds earlier releases from their commits.
+          # `.ci/full` builds the release from its commit.
           fetch-depth: 0
           persist-credentials: false
       # The toolchain is pinned so that new lints do not fail unrelated changes.

@@ -6,16 +6,16 @@ use std::process::Command;
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
-/// Returns the commit of the release with this version. Any other name is assumed to be a Git
-/// revision, and is returned unchanged.
+/// Returns the commit of the release if `name` is its version. Any other name is assumed to be a
+/// Git revision, and is returned unchanged.
 ///
 /// # Errors
 ///
-/// Fails if the list of releases cannot be read.
+/// Fails if `.ci/release` cannot be read.
 pub fn revision_of(name: &str) -> io::Result<String> {
-    let list = std::fs::read_to_string(Path::new(REPOSITORY).join(".ci/releases"))?;
-    let mut releases = list.lines().filter_map(|line| line.split_once(' '));
-    let release = releases.find(|(version, _)| *version == name);
+    let text = std::fs::read_to_string(Path::new(REPOSITORY).join(".ci/release"))?;
+    let mut lines = text.lines().filter_map(|line| line.split_once(' '));
+    let release = lines.find(|(version, _)| *version == name);
     Ok(release.map_or(name, |(_, commit)| commit).to_owned())
 }
 
@@ -41,41 +41,11 @@ pub fn export_commit(commit: &str, folder: &Path, current_members: &[&str]) -> i
         .current_dir(folder))?;
     for member in current_members {
         let member_then = folder.join(member);
-        if let Some(name) = member.strip_prefix("tests/")
-            && folder.join(name).exists()
-        {
-            move_into_tests(folder, name)?;
-        }
         std::fs::remove_dir_all(&member_then)?;
         let member_now = Path::new(REPOSITORY).join(member).canonicalize()?;
         std::os::unix::fs::symlink(member_now, member_then)?;
     }
     std::fs::remove_file(archive)
-}
-
-/// Moves a package to where today's manifests expect it. Up to release 0.3.5, the packages for
-/// testing were at the top of the workspace. A second link at the old path would not work, because
-/// cargo would see two packages with the same name.
-fn move_into_tests(workspace: &Path, name: &str) -> io::Result<()> {
-    std::fs::rename(workspace.join(name), workspace.join("tests").join(name))?;
-    update_manifests(workspace, name)
-}
-
-/// Makes the manifests below `folder` refer to `tests/NAME` instead of `NAME`. It does not follow
-/// links, which lead to today's source.
-fn update_manifests(folder: &Path, name: &str) -> io::Result<()> {
-    for entry in std::fs::read_dir(folder)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            update_manifests(&entry.path(), name)?;
-        } else if entry.file_name() == "Cargo.toml" {
-            let manifest = std::fs::read_to_string(entry.path())?
-                .replace(&format!("\"{name}"), &format!("\"tests/{name}"))
-                .replace(&format!("../{name}"), &format!("../tests/{name}"));
-            std::fs::write(entry.path(), manifest)?;
-        }
-    }
-    Ok(())
 }
 
 /// Runs a program.

@@ -69,11 +69,7 @@ impl Copy {
     /// Builds this program and saves the executable as `name`. It uses a debug build, which is
     /// incremental and takes seconds rather than minutes.
     pub fn build(&self, name: &str) -> Result<PathBuf> {
-        let mut arguments = vec!["build", "-p", "torture"];
-        if !std::fs::read_to_string(self.folder.join("src/lib.rs"))?.contains("Campaign") {
-            arguments.push("--no-default-features");
-        }
-        self.cargo(&arguments)?;
+        self.cargo(&["build", "-p", "torture"])?;
         let program = self.target.join(name);
         std::fs::copy(self.target.join("debug/torture"), &program)?;
         Ok(program)

@@ -6,10 +6,8 @@ mod checker;
 mod clock;
 mod copy;
 mod crowd;
-#[cfg(feature = "campaigns")]
 mod day;
 mod deployment;
-#[cfg(feature = "campaigns")]
 mod election;
 mod engine;
 mod failover;
@@ -116,7 +114,7 @@ struct Arguments {
     handover_for: u64,
     /// Run half of the workers on another version of redlease, to test compatibility
     ///
-    /// VERSION is a release such as 0.3.3, a Git commit, or the path of a torture executable.
+    /// VERSION is a release such as 0.3.16, a Git commit, or the path of a torture executable.
     #[arg(long, value_name = "VERSION")]
     beside: Option<String>,
     /// List the faults that can be injected into the selected --engine
@@ -142,7 +140,6 @@ enum Role {
     /// The servers use only the settings that docs/production.md recommends. Prints how each
     /// maintenance step affected the locks, and exits with an error if the effect was worse than
     /// that page says.
-    #[cfg(feature = "campaigns")]
     Day(day::Arguments),
     /// Run a worker process, which competes for locks (internal)
     #[command(hide = true)]
@@ -166,7 +163,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     match arguments.role {
         Some(Role::Worker(arguments)) => return worker::run(arguments),
         Some(Role::Peer(arguments)) => return peer::run(&arguments),
-        #[cfg(feature = "campaigns")]
         Some(Role::Day(arguments)) => return day::run(&arguments),
         None => {}
     }

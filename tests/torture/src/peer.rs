@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::engine::Engine;
 use crate::primitive::Part;
-use crate::worker::{connect, emit, release};
+use crate::worker::{connect, emit};
 
 /// Longer than any command takes, even on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -76,7 +76,7 @@ async fn execute(
         }
         ["release"] => {
             let guard = guard.take().ok_or("this process holds no lock")?;
-            release(guard).await?;
+            guard.unlock().await?;
             return Ok("released".to_owned());
         }
         ["give"] => {

@@ -97,9 +97,9 @@ impl Plan {
     }
 
     /// Returns `true` if fencing tokens must stay close to the clock. Some faults simulate wrong
-    /// clocks, and the tokens of releases before 0.3.15 can run ahead.
+    /// clocks.
     pub fn bounds_token_lead(&self) -> bool {
-        !self.needs_clocks() && !self.faults.contains(&Fault::Lag) && self.beside.is_none()
+        !self.needs_clocks() && !self.faults.contains(&Fault::Lag)
     }
 
     pub fn has_slow_replies(&self) -> bool {

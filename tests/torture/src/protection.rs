@@ -73,19 +73,3 @@ impl Protection {
         replicas.into_iter().chain(grace).collect()
     }
 }
-
-/// Fallbacks for when `--beside` builds this program against a release that lacks these options.
-/// Those workers run without them. If the builder has the methods, its inherent ones take
-/// precedence.
-#[allow(dead_code)]
-trait EarlierBuilder: Sized {
-    fn wait_for_replicas(self, _count: u32) -> Self {
-        self
-    }
-
-    fn restart_grace(self, _longest_ttl: Duration) -> Self {
-        self
-    }
-}
-
-impl EarlierBuilder for Builder {}

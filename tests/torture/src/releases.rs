@@ -75,7 +75,7 @@ impl Releases {
                 drop(guard);
             } else {
                 // The result does not matter, because a failed `unlock` must be retried too.
-                tokio::spawn(worker::release(guard));
+                tokio::spawn(guard.unlock());
             }
         }
     }

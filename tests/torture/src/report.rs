@@ -23,9 +23,6 @@ const MAX_KILOBYTE_GROWTH: u64 = 64 * 1024;
 const MIN_HOLDS: usize = 100;
 const MIN_HOLDS_AFTER: usize = 20;
 
-/// Errors that release 0.1.0 treats as refusals, and later versions treat as a cluster outage.
-const REFUSED_BY_OLD_RELEASE: [&str; 3] = ["cluster is down", "slot not served", "non local key"];
-
 /// The suffix of the message for an inconclusive run.
 const INCONCLUSIVE: &str = "so the run is inconclusive";
 
@@ -61,11 +58,7 @@ impl Outcome {
             ));
         }
         for (error, &[this, earlier]) in &self.errors {
-            let is_known = REFUSED_BY_OLD_RELEASE
-                .iter()
-                .any(|text| error.contains(text));
-            let is_fixed_since = self.shares.is_some() && is_known;
-            let count = if is_fixed_since { this } else { this + earlier };
+            let count = this + earlier;
             // None of the injected faults requires manual repair, so no call should be refused.
             if error.starts_with("refused") && count > 0 {
                 problems.push(format!(

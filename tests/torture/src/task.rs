@@ -16,12 +16,7 @@ use crate::history::{key, now};
 use crate::primitive::{
     Keys, MAX_WEIGHT, Part, Primitive, TTLS, assign_keys, multi_key_candidates, scaled,
 };
-#[allow(
-    unused_imports,
-    reason = "only needed when built against the first release"
-)]
-use crate::worker::EarlierGuard;
-use crate::worker::{Arguments, Slot, TASKS, Worker, emit, release};
+use crate::worker::{Arguments, Slot, TASKS, Worker, emit};
 
 pub async fn run(worker: Arc<Worker>, index: usize) {
     let arguments = &worker.arguments;
@@ -317,13 +312,13 @@ async fn release_randomly(worker: &Arc<Worker>, slot: &Arc<Slot>, random: &mut f
         }
         1..1200 => {
             if let Some(guard) = worker.take(slot, "released") {
-                let _ = release(guard).await;
+                let _ = guard.unlock().await;
             }
         }
         1200..1500 => {
             if let Some(guard) = worker.take(slot, "release-cut-short") {
                 let limit = Duration::from_micros(random.u64(..3_000));
-                let _ = timeout(limit, release(guard)).await;
+                let _ = timeout(limit, guard.unlock()).await;
             }
         }
         1500..1600 => {

@@ -135,7 +135,6 @@ pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
     std::thread::spawn(move || sampling.sample());
     let witnessing = worker.witness.clone();
     std::thread::spawn(move || pause_monitor::monitor_worker(&witnessing));
-    #[cfg(feature = "campaigns")]
     crate::election::begin(Arc::clone(&worker))?;
     runtime.block_on(async {
         let tasks: Vec<_> = (0..task_count)
@@ -233,28 +232,6 @@ pub async fn connect(
             Err(error @ redlease::Error::Invalid { .. }) => panic!("{error}"),
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
-    }
-}
-
-/// Calls `unlock` by a name that exists in every version of the crate.
-#[allow(deprecated)]
-pub async fn release(guard: LockGuard) -> Result<(), redlease::Error> {
-    guard.release().await.map(|_| ())
-}
-
-/// Provides `unlock_after` for the release that only has it under its old name. If the guard has
-/// the method, its inherent one takes precedence.
-#[allow(dead_code)]
-pub trait EarlierGuard {
-    /// Never reports that Redis confirmed the call.
-    async fn unlock_after(self, time: Duration) -> Result<(), ()>;
-}
-
-impl EarlierGuard for LockGuard {
-    #[allow(deprecated)]
-    async fn unlock_after(self, time: Duration) -> Result<(), ()> {
-        let _ = self.release_after(time).await;
-        Err(())
     }
 }
 

@@ -6,7 +6,6 @@ mod deployment_urls;
 mod deployments;
 mod dns_timeout;
 mod docs_page;
-mod earlier_releases;
 mod failovers;
 mod failures;
 mod hidepid;
