@@ -756,18 +756,13 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn unlock_after(self, time: Duration) -> Result<(), Error> {
-        self.set_min_hold(time);
-        self.unlock().await
-    }
-
-    /// Makes sure that the lock stays taken for `time` from now, even if it is released earlier.
-    pub(crate) fn set_min_hold(&self, time: Duration) {
         if !time.is_zero() {
             let deadline = self.handle.clock.now() + clamp_timeout(time);
             for held in self.lock.leases() {
                 held.claim.set_min_hold(deadline);
             }
         }
+        self.unlock().await
     }
 
     /// Runs a Redis pipeline, but only if this guard still holds the lock.

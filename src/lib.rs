@@ -105,7 +105,6 @@ mod acquire;
 mod backend;
 pub mod blocking;
 mod config;
-mod deprecated;
 mod error;
 mod guard;
 mod in_memory;
@@ -119,8 +118,6 @@ mod util;
 mod watchdog;
 
 pub use config::credentials::Credentials;
-#[doc(hidden)]
-pub use deprecated::Released;
 pub use error::{Cause, Error, Lost, LostReason};
 pub use guard::LockGuard;
 pub use in_memory::InMemory;

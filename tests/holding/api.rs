@@ -163,7 +163,6 @@ fn public_types_implement_the_expected_traits() {
     assert_value_traits::<redlease::Holders>();
     assert_value_traits::<redlease::Holds>();
     assert_value_traits::<redlease::LostReason>();
-    assert_value_traits::<redlease::Released>();
 }
 
 #[test]
@@ -289,9 +288,8 @@ fn each_async_method_has_a_blocking_counterpart() {
         [
             // A blocking locker is converted from this method's result.
             "InMemory::locker",
-            // The blocking `run` is deprecated, and does not report a loss.
-            "Lock::run",
             // A closure cannot be interrupted.
+            "Lock::run",
             "LockGuard::run_until_lost",
             "Term::run_until_ended",
         ],
@@ -312,20 +310,6 @@ fn each_async_method_has_a_blocking_counterpart() {
         blocking.len() > 80,
         "expected to find more than 80 methods in the source: {blocking:?}"
     );
-}
-
-#[test]
-#[expect(deprecated, reason = "the test covers the deprecated API")]
-fn deprecated_names_create_the_same_locks() {
-    let locker = blocking::Locker::in_memory();
-    let twin = Locker::from(locker.clone());
-    let limit = Duration::from_secs(1);
-    let key = unique_key();
-    let lock = locker.lock(&key).give_up_after(limit);
-    let options = format!("{:?}", locker.mutex(&key).outage_limit(limit));
-    assert_eq!(format!("{lock:?}"), options);
-    let lock = twin.lock(&key).give_up_after(limit);
-    assert_eq!(format!("{lock:?}"), options);
 }
 
 #[tokio::test]

@@ -176,29 +176,6 @@ fn run_checked_reports_the_loss_if_the_watchdog_has_ended() {
 }
 
 #[test]
-#[expect(deprecated, reason = "the test covers the deprecated API")]
-fn run_returns_the_result_of_the_job_even_if_the_lease_was_lost() {
-    let server = Server::start();
-    let locker = blocking_locker(&server);
-    let lock = locker.mutex(unique_key());
-    let token = lock.run(|guard| guard.fencing_token()).unwrap();
-    assert!(token > 0);
-    assert!(
-        !server.exists(lock.key()),
-        "`run` must release the lock before it returns"
-    );
-    let routine = lock.run(|guard| {
-        server.command::<i64>(&["DEL", guard.key()]);
-        7
-    });
-    assert_eq!(
-        routine.unwrap(),
-        7,
-        "`run` should return the job's result even if the lease was lost"
-    );
-}
-
-#[test]
 fn the_blocking_api_works_inside_a_runtime() {
     let server = Server::start();
     let runtime = tokio::runtime::Builder::new_current_thread()

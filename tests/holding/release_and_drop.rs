@@ -5,7 +5,7 @@ use std::io::Read;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use redlease::{Error, LockGuard, Locker, LostReason, Released, blocking};
+use redlease::{Error, LockGuard, Locker, LostReason, blocking};
 use testkit::{
     DEADLINE, Proxy, Server, eventually, panic_on_purpose, unique_key, until_released,
     until_released_blocking,
@@ -74,28 +74,6 @@ async fn unlocking_after_a_loss_is_an_error_that_names_the_key_and_the_reason() 
             );
         }
     }
-}
-
-/// Covers programs that were written before `unlock` existed.
-#[tokio::test]
-#[expect(deprecated, reason = "the test covers the deprecated API")]
-async fn the_deprecated_release_returns_the_outcome() {
-    let server = Server::start();
-    let locker = connect(&server).await;
-    for after in [Duration::ZERO, Duration::from_millis(1)] {
-        let guard = held(&locker).await;
-        assert_eq!(guard.release_after(after).await.unwrap(), Released::Freed);
-        let guard = held(&locker).await;
-        server.command::<()>(&["DEL", guard.key()]);
-        assert_eq!(
-            guard.release_after(after).await.unwrap(),
-            Released::AlreadyLost
-        );
-    }
-    let guard = held(&locker).await;
-    let key = guard.key().to_owned();
-    assert_eq!(guard.release().await.unwrap(), Released::Freed);
-    assert!(!server.exists(&key));
 }
 
 #[tokio::test]

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 /// to the first layer that is a prefix of its path.
 const LAYERS: &[&str] = &[
     "lib.rs",
-    "deprecated.rs",
     "blocking/",
     "locker/",
     "lock/",

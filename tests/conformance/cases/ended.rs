@@ -23,17 +23,15 @@ enum Ending {
     UnlockAfter,
     UnlockNeverPolled,
     UnlockCancelled,
-    FormerRelease,
 }
 
 impl Ending {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 5] = [
         Self::Drop,
         Self::Unlock,
         Self::UnlockAfter,
         Self::UnlockNeverPolled,
         Self::UnlockCancelled,
-        Self::FormerRelease,
     ];
 
     async fn end(self, guard: LockGuard) {
@@ -43,8 +41,6 @@ impl Ending {
             Self::UnlockAfter => guard.unlock_after(Duration::from_millis(1)).await.unwrap(),
             Self::UnlockNeverPolled => drop(guard.unlock()),
             Self::UnlockCancelled => drop(guard.unlock().now_or_never()),
-            #[expect(deprecated, reason = "the deprecated `release` also ends a guard")]
-            Self::FormerRelease => drop(guard.release().await.unwrap()),
         }
     }
 }

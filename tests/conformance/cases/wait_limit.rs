@@ -56,8 +56,6 @@ pub async fn an_expired_blocking_wait_limit_returns_taken(b: Backend) {
         let lock = b.blocking_lock(&b.other, &key).wait_limit(Duration::ZERO);
         assert_taken(lock.lock(), &key);
         assert_taken(lock.run_checked(|_| "it has run"), &key);
-        #[expect(deprecated, reason = "the deprecated `run` also acquires the lock")]
-        assert_taken(lock.run(|_| "it has run"), &key);
         let limited = lock.clone().wait_limit(LIMIT);
         assert_taken(
             retry_if_unavailable_blocking(LIMIT, || limited.lock()),
