@@ -82,7 +82,7 @@ impl Campaign {
     /// Returns the same errors as [`Campaign::elected`](crate::Campaign::elected).
     pub fn elected(&self) -> Result<Term, Error> {
         self.0.lock.check_may_block()?;
-        wait(self.0.next_term()).map(Term)
+        wait(self.0.elected()).map(Term)
     }
 
     /// Like [`elected`](Self::elected), but with a timeout.
@@ -95,7 +95,7 @@ impl Campaign {
     /// Returns the same errors as [`elected`](Self::elected).
     pub fn elected_within(&self, limit: Duration) -> Result<Option<Term>, Error> {
         self.0.lock.check_may_block()?;
-        Ok(wait_for(limit, self.0.next_term()).transpose()?.map(Term))
+        Ok(wait_for(limit, self.0.elected()).transpose()?.map(Term))
     }
 
     /// Ends the current term and rejoins the queue of candidates.

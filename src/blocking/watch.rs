@@ -47,7 +47,7 @@ impl Watch {
     /// Returns the same errors as [`Watch::changed`](crate::Watch::changed).
     pub fn changed(&mut self) -> Result<Holders, Error> {
         self.0.lock.check_may_block()?;
-        wait(self.0.next_change())
+        wait(self.0.changed())
     }
 
     /// Like [`changed`](Self::changed), but returns `None` if no result is available within
@@ -58,6 +58,6 @@ impl Watch {
     /// Returns the same errors as [`changed`](Self::changed).
     pub fn changed_within(&mut self, limit: Duration) -> Result<Option<Holders>, Error> {
         self.0.lock.check_may_block()?;
-        wait_for(limit, self.0.next_change()).transpose()
+        wait_for(limit, self.0.changed()).transpose()
     }
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use redis::{FromRedisValue, Pipeline};
 use tokio::sync::watch;
+use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -20,7 +21,6 @@ use crate::acquire::wait::Wait;
 use crate::error::{Error, Lost};
 use crate::guard::{LockGuard, convert_replies};
 use crate::lease::Lease;
-use crate::lock::coop::{Repeatable, cooperate, cooperative, cooperative_unless};
 use crate::lock::{Acquisition, Lock, acquired};
 use crate::telemetry::events::{Span, emit, event};
 use crate::telemetry::throttle::Throttle;
@@ -28,7 +28,6 @@ use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
-use crate::util::precompiled::Precompiled;
 use crate::watchdog::{ExitWaitGuard, is_exiting};
 
 /// The minimum time between the starts of two attempts, no matter how quickly terms end. This is
@@ -361,26 +360,7 @@ impl Campaign {
     ///
     /// A Redis outage does not cause an error. It is only logged with `tracing`.
     pub async fn elected(&self) -> Result<Term, Error> {
-        self.elected_cooperatively().await
-    }
-
-    #[inline(never)]
-    fn elected_cooperatively(&self) -> impl Future<Output = Result<Term, Error>> + Send {
-        Precompiled::new(async {
-            // Yield before reading the term, so that it cannot end while we hold it back.
-            if self.is_leader() {
-                cooperate(Repeatable::Term).await;
-            }
-            // `Error::Refused` is only returned once, so cancelling the call would lose it.
-            cooperative_unless(self.next_term(), |output| {
-                matches!(output, Ok(_) | Err(Error::Refused { .. }))
-            })
-            .await
-        })
-    }
-
-    /// Like `elected`, but never yields instead of returning immediately.
-    pub(crate) async fn next_term(&self) -> Result<Term, Error> {
+        consume_budget().await;
         self.lock.handle.check_process(Some(self.lock.key.name()))?;
         self.status.resume();
         let mut status = self.status.0.subscribe();
@@ -461,11 +441,8 @@ impl Campaign {
     ///
     /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
     /// enabled.
-    pub async fn resign(self) -> Result<(), Error> {
-        cooperative(self.stop_and_unlock()).await
-    }
-
-    async fn stop_and_unlock(mut self) -> Result<(), Error> {
+    pub async fn resign(mut self) -> Result<(), Error> {
+        consume_budget().await;
         self.lock.handle.check_process(Some(self.lock.key.name()))?;
         let Some(guard) = self.stop() else {
             return Ok(());

@@ -1,9 +1,7 @@
 //! `Lock`, a handle to a key together with the options used to acquire it.
 
 pub(crate) mod campaign;
-pub(crate) mod coop;
 mod instrument;
-mod streak;
 #[cfg(feature = "metrics")]
 mod wait_metrics;
 pub(crate) mod watch;
@@ -17,6 +15,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
+use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 
 use crate::acquire::wait::Wait;
@@ -25,7 +24,6 @@ use crate::backend::Feature;
 use crate::backend::MAX_LISTED_WAITERS;
 use crate::error::{Error, Fault};
 use crate::guard::LockGuard;
-use crate::lock::coop::{cooperative, cooperative_unless};
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::types::holder::{Holder, Holders};
@@ -853,7 +851,8 @@ impl Lock {
 
     /// Fetches the holders and waiters of every key from the backend.
     fn query_holders(&self) -> BoxFuture<'_, Result<Holders, Error>> {
-        Box::pin(cooperative(async move {
+        Box::pin(async move {
+            consume_budget().await;
             self.checked_options()?;
             let timeout = self.handle.settings.command_timeout;
             let backend = &self.handle.backend;
@@ -866,12 +865,13 @@ impl Lock {
                 all.append(of_key);
             }
             Ok(all)
-        }))
+        })
     }
 
     /// Forcibly releases every key. Returns `true` if any of them had a holder.
     fn force_release_keys(&self) -> BoxFuture<'_, Result<bool, Error>> {
-        cooperative_release(async move {
+        Box::pin(async move {
+            consume_budget().await;
             self.checked_options()?;
             let keys = self.all_keys().iter();
             let requests = keys.map(|key| self.handle.force_release(key, self.kind));
@@ -881,7 +881,8 @@ impl Lock {
 
     /// Forcibly releases every key that `owner` holds. Returns `true` if there was any.
     fn force_release_keys_of<'a>(&'a self, owner: &'a str) -> BoxFuture<'a, Result<bool, Error>> {
-        cooperative_release(async move {
+        Box::pin(async move {
+            consume_budget().await;
             self.checked_options()?;
             Owner::new(owner.to_owned()).check()?;
             let keys = self.all_keys().iter();
@@ -946,15 +947,6 @@ impl Lock {
 /// Unwraps the guard from a call that waited indefinitely.
 pub(crate) fn acquired<G>(outcome: Result<Option<G>, Error>) -> Result<G, Error> {
     Ok(outcome?.expect("an unbounded wait does not end"))
-}
-
-/// Runs a forced release. One that removed a holder never yields, because cancelling would lose that.
-fn cooperative_release<'a>(
-    release: impl Future<Output = Result<bool, Error>> + Send + 'a,
-) -> BoxFuture<'a, Result<bool, Error>> {
-    Box::pin(cooperative_unless(release, |output| {
-        matches!(output, Ok(true))
-    }))
 }
 
 impl fmt::Debug for Lock {

@@ -6,13 +6,12 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::time::Duration;
 
 use futures_util::future::select_all;
+use tokio::task::coop::consume_budget;
 
 use crate::error::Error;
 use crate::lock::Lock;
-use crate::lock::coop::cooperative_unless;
 use crate::table::{Reading, Subscription};
 use crate::types::holder::Holders;
-use crate::util::precompiled::Precompiled;
 
 /// Watches a lock for changes to its holders.
 ///
@@ -66,7 +65,7 @@ pub struct Watch {
     pub(crate) lock: Lock,
     /// One subscription per key. Empty until the first call to `changed`.
     subscriptions: Vec<Subscription>,
-    /// The last value returned by `changed`, unless that was a permanent error.
+    /// The last value returned by `changed`.
     last: Option<Result<Holders, Error>>,
 }
 
@@ -129,27 +128,7 @@ impl Watch {
     /// [`Error::Closed`] if the locker has been closed. These errors are permanent, and every later
     /// call returns them immediately.
     pub async fn changed(&mut self) -> Result<Holders, Error> {
-        self.changed_cooperatively().await
-    }
-
-    #[inline(never)]
-    fn changed_cooperatively(&mut self) -> impl Future<Output = Result<Holders, Error>> + Send {
-        // A permanent error after any other result may be a job's signal to stop, so it does not
-        // yield. It clears `last`, so it does when it is repeated.
-        let has_last = self.last.is_some();
-        Precompiled::new(async move {
-            // Other results are only returned once, so cancelling the call would lose them.
-            let is_exempt = |output: &_| has_last || !is_permanent(output);
-            let output = cooperative_unless(self.next_change(), is_exempt).await;
-            if is_permanent(&output) {
-                self.last = None;
-            }
-            output
-        })
-    }
-
-    /// Like `changed`, but never yields instead of returning immediately.
-    pub(crate) async fn next_change(&mut self) -> Result<Holders, Error> {
+        consume_budget().await;
         let outage_limit = self.lock.checked_options()?.outage_limit;
         self.subscribe();
         loop {
@@ -212,11 +191,6 @@ impl Watch {
             _ => true,
         }
     }
-}
-
-/// Returns `true` for an error that every later call of `changed` returns too.
-fn is_permanent(output: &Result<Holders, Error>) -> bool {
-    matches!(output, Err(Error::Closed { .. } | Error::Invalid { .. }))
 }
 
 impl Drop for Watch {
