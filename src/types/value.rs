@@ -95,7 +95,7 @@ impl Rank {
     }
 
     /// Returns the rank in the value of a mutex. Calls that keep waiting have none, and neither do
-    /// other libraries or versions before 0.3.2.
+    /// other libraries.
     pub(crate) fn of(value: &[u8]) -> Option<Self> {
         Self::of_uuid(mutex_uuid(value)?)
     }

@@ -46,6 +46,7 @@ mod setters;
 mod slow_links;
 mod stalls;
 mod stopped_jobs;
+mod stored_data;
 mod streamed_responses;
 mod thread_limit;
 mod uninterrupted_step;

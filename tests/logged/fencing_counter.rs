@@ -88,10 +88,9 @@ async fn the_counters_of_a_quorum_expire_after_the_configured_ttl() {
     }
 }
 
-/// The counter left by the older version has a TTL of seven days, and comes from a process whose
-/// clock was ahead.
+/// The stored counter has a TTL of seven days, and comes from a process whose clock was ahead.
 #[tokio::test]
-async fn p8_tokens_continue_from_a_counter_left_by_an_older_version() {
+async fn p8_tokens_continue_from_a_counter_with_a_longer_ttl() {
     let server = Server::start();
     let locker = connect(&server).await;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();

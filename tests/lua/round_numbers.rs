@@ -1,6 +1,6 @@
 //! When a script passes a round Lua number to a command, Redis 7.2.0 to 7.2.4 format it with an
 //! exponent. The scripts therefore only pass strings, which `common::lua` enforces in all script
-//! tests. They must still parse values that earlier releases wrote with an exponent.
+//! tests. They must still parse stored values that have an exponent.
 
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use crate::common::waiters::*;
 
 /// A round number that is ahead of the clock, used as both the floor and the counter.
 const ROUND: u64 = 8_798_224_200_000_000;
-const WITH_EXPONENT: &str = "8.7982242e+15";
 const KEYS: [&str; 5] = [
     "k",
     "{k}:fence",
@@ -94,25 +93,6 @@ async fn p8_a_round_token_and_a_round_ttl_are_written_in_digits() {
             .ttl(Duration::from_secs(seconds));
         let guard = lock.lock().await.unwrap();
         guard.renew().await.unwrap();
-    }
-}
-
-#[tokio::test]
-async fn p8_a_counter_with_an_exponent_is_continued_in_digits() {
-    let server = Server::start();
-    let locker = connect(&server).await;
-    for (lock, token) in [
-        (locker.mutex("k"), ROUND + 1),
-        (locker.all(["k", "l"]), ROUND + 1),
-        (locker.writer("k"), ROUND + 1),
-        (locker.permit("k", 2), ROUND + 1),
-        (locker.reader("k"), ROUND),
-    ] {
-        server.command::<()>(&["SET", "{k}:fence", WITH_EXPONENT]);
-        let guard = lock.lock().await.unwrap();
-        assert_eq!(guard.fencing_token(), token);
-        assert_eq!(server.get("{k}:fence"), Some(token.to_string()));
-        guard.unlock().await.unwrap();
     }
 }
 

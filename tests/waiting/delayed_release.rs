@@ -148,26 +148,25 @@ async fn permits_with_staggered_delayed_releases_are_granted_promptly_in_memory(
     assert!(began.elapsed() < 3 * PAUSE, "{:?}", began.elapsed());
 }
 
-/// In an earlier version of redlease, a quorum waiter treats any message that contains its value as
-/// its nomination. It would ask for votes without success, and its process would then stop using
-/// the queue.
+/// A quorum waiter treats any message that contains its value as its nomination. It would ask for
+/// votes without success, and its process would then stop using the queue.
 #[tokio::test]
 async fn a_waiter_of_a_quorum_gets_no_message_with_its_value_before_its_nomination() {
     let server = Server::start();
     let guard = connect(&server).await.mutex("k").lock().await.unwrap();
     let mut client = server.client();
     let mut channel = client.as_pubsub();
-    channel.subscribe("redlease:earlier").unwrap();
+    channel.subscribe("redlease:waiter").unwrap();
     channel.set_read_timeout(Some(DEADLINE)).unwrap();
     // A heartbeat time in the future keeps the waiter alive on a slow machine. The waiter reserves
     // no fencing tokens.
     let (seconds, _): (u64, u64) = server.command(&["TIME"]);
-    let record = format!("{}000 3000 30000 0 7 redlease:earlier", seconds + 60);
+    let record = format!("{}000 3000 30000 0 7 redlease:waiter", seconds + 60);
     server.command::<()>(&["ZADD", "{k}:lock-queue", "1", "waiter"]);
     server.command::<()>(&["HSET", "{k}:lock-waiters", "waiter", &record]);
 
     guard.unlock_after(PAUSE).await.unwrap();
-    server.command::<()>(&["PUBLISH", "redlease:earlier", "the end"]);
+    server.command::<()>(&["PUBLISH", "redlease:waiter", "the end"]);
     let message: String = channel.get_message().unwrap().get_payload().unwrap();
     let value = message.lines().nth(4);
     assert!(value.is_some_and(|value| value != "waiter"), "{message:?}");

@@ -40,8 +40,7 @@
 //! # Limitations
 //!
 //! * A contender yields without checking that the earlier one goes on to win. All can therefore
-//!   fail if the earlier one is cancelled, crashes, cannot reach the same servers, or runs a
-//!   version before 0.3.2.
+//!   fail if the earlier one is cancelled, crashes or cannot reach the same servers.
 //! * If the attempt after an undecided claim fails, the call reports the lock as taken.
 //! * New calls do not pause before their first round. The number of rounds that the earliest call
 //!   needs therefore grows with the number of hosts that poll.

@@ -8,7 +8,7 @@ local function digits(number)
 end
 
 -- Parses an integer from a reply, or returns nil if the reply is anything else. Exponents are
--- accepted because earlier releases stored numbers such as 1.7982242e+15.
+-- accepted because stored data may contain numbers such as 1.7982242e+15.
 local function stored_number(reply)
   if type(reply) == 'string'
       and (string.find(reply, '^%d+$') or string.find(reply, '^%d%.?%d*e%+%d+$')) then

@@ -15,14 +15,8 @@ local function fence_of(floor, count, value, is_holder)
   if word == 'reader:' or (is_holder and word == 'writer:' and excess(value) == 0) then
     local last = redis.pcall('GET', KEYS[2])
     if last then
-      local fence = number_after(last, 0) and stored_number(last)
-      if fence and not string.find(last, '^%d+$') then
-        -- Rewrite the counter in plain digits. Earlier releases reject a counter with an exponent,
-        -- and readers would keep it from ever expiring.
-        reserve(fence, 1)
-      end
-      readers_token = fence
-      return fence
+      readers_token = number_after(last, 0) and stored_number(last)
+      return readers_token
     elseif readers_token then
       return readers_token
     end

@@ -13,8 +13,7 @@ local function wake_first(now, ends, caller)
   -- A waiter sends a heartbeat after each third of its `life`.
   if rest and ends < beat + math.ceil((now - beat + rest) / 3) then
     -- A quorum waiter treats any message that contains its value as its nomination, so add a
-    -- prefix to the value (see `backend/quorum/waiters.rs`). Earlier releases ignore such a
-    -- message.
+    -- prefix to the value (see `backend/quorum/waiters.rs`).
     local value = fences == 0 and 'first:' .. first or first
     local channel = eighth or sixth
     publish_grant(value, 0, 1, stamp, 0, channel)

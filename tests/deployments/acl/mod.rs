@@ -32,7 +32,7 @@ use Without::{Fallback, NoLock, NoLocker};
 /// Only needed for readers, writers and permits.
 const WEIGHTS: &str = "~{lock:invoice:42}:lock-weights";
 
-/// Used by the checks made when connecting. The rule documented for earlier releases lacks it.
+/// Used by the checks made when connecting.
 const PROBES: &str = "~redlease-probe:*";
 
 /// Each permission in the single-server rule, and the effect of removing it.
