@@ -404,6 +404,18 @@ mod tests {
     }
 
     #[test]
+    fn the_option_names_of_flock_are_accepted() {
+        let run = |options: &str| match parse(&format!("with_lock {options} key -- true")) {
+            Ok(Task::Run(run)) => run,
+            _ => panic!("{options} should be accepted"),
+        };
+        for option in ["--nonblock", "--nonblocking", "--nb"] {
+            assert!(run(option).no_wait, "{option}");
+        }
+        assert_eq!(run("--timeout 2").wait, Some(Duration::from_secs(2)));
+    }
+
+    #[test]
     fn a_usage_error_is_a_single_line() {
         for (line, message) in [
             (

@@ -2,24 +2,26 @@
 
 use std::time::Duration;
 
-/// The names of each unit, and its length in seconds.
-const UNITS: [(&[&str], f64); 5] = [
-    (&["ms", "msec", "millisecond", "milliseconds"], 0.001),
-    (&["s", "sec", "secs", "second", "seconds"], 1.0),
-    (&["m", "min", "mins", "minute", "minutes"], 60.0),
-    (&["h", "hr", "hrs", "hour", "hours"], 3600.0),
-    (&["d", "day", "days"], 86_400.0),
-];
-
-const MALFORMED: &str = "expected a duration such as 30s, 1.5h or 1h30m";
-const MISSING_UNIT: &str = "each number needs a unit (ms, s, m, h or d), as in 1h30m";
-// The unit is not quoted, because the value could be a misplaced password.
-const UNKNOWN_UNIT: &str = "unknown unit; the units are ms, s, m, h and d";
+use humantime::DurationError;
 
 /// Parses a duration such as `30s`, `1.5m`, `5 min` or `1h30m`. A bare number means seconds.
 pub(crate) fn parse(text: &str) -> Result<Duration, &'static str> {
-    let seconds = seconds_in(text.trim())?;
-    Duration::try_from_secs_f64(seconds).map_err(|_| "the duration is too long")
+    // To humantime, an uppercase `M` means months.
+    let mut text = text.trim().to_lowercase();
+    if text.starts_with('.') {
+        text.insert(0, '0');
+    }
+    if text
+        .chars()
+        .all(|letter| letter.is_ascii_digit() || letter == '.')
+    {
+        text.push('s');
+    }
+    // humantime's own messages quote the value, which could be a misplaced password.
+    humantime::parse_duration(&text).map_err(|error| match error {
+        DurationError::NumberOverflow => "the duration is too long, or has too many decimal places",
+        _ => "expected a duration such as 30s, 1.5h or 1h30m, with the units ms, s, m, h or d",
+    })
 }
 
 /// Like [`parse`], but rejects zero, because users of `timeout(1)` would expect it to mean "no
@@ -29,45 +31,6 @@ pub(crate) fn parse_limit(text: &str) -> Result<Duration, &'static str> {
         Duration::ZERO => Err("the limit must not be zero; omit the option for no limit"),
         limit => Ok(limit),
     }
-}
-
-fn seconds_in(text: &str) -> Result<f64, &'static str> {
-    if text.starts_with('-') {
-        return Err("a duration cannot be negative");
-    }
-    // Check the characters first, because `f64::from_str` also accepts "inf" and "1e3".
-    let is_digit = |letter: char| letter.is_ascii_digit() || letter == '.';
-    if text.chars().all(is_digit) {
-        return text.parse().map_err(|_| MALFORMED);
-    }
-    let mut sum = 0.0;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let (number, after) = split_while(rest, is_digit);
-        let number: f64 = number.parse().map_err(|_| MALFORMED)?;
-        let (unit, after) = split_while(after, char::is_alphabetic);
-        if unit.is_empty() {
-            let is_bare_number = after.is_empty() || after.starts_with(is_digit);
-            return Err(if is_bare_number {
-                MISSING_UNIT
-            } else {
-                MALFORMED
-            });
-        }
-        let unit = unit.to_ascii_lowercase();
-        let known = UNITS.iter().find(|(names, _)| names.contains(&&*unit));
-        let (_, seconds) = known.ok_or(UNKNOWN_UNIT)?;
-        sum += number * seconds;
-        rest = after;
-    }
-    Ok(sum)
-}
-
-/// Splits `text` at the first character that does not match, and trims leading whitespace from the
-/// remainder.
-fn split_while(text: &str, matches: impl Fn(char) -> bool) -> (&str, &str) {
-    let end = text.find(|letter| !matches(letter)).unwrap_or(text.len());
-    (&text[..end], text[end..].trim_start())
 }
 
 #[cfg(test)]
@@ -91,6 +54,9 @@ mod tests {
             ("5 minutes", 300_000),
             ("30sec", 30_000),
             ("2H", 7_200_000),
+            ("5M", 300_000),
+            (".5s", 500),
+            (" 30s\r\n", 30_000),
             ("1s500ms", 1_500),
         ] {
             assert_eq!(parse(text), Ok(Duration::from_millis(milliseconds)));
@@ -100,7 +66,7 @@ mod tests {
     #[test]
     fn malformed_durations_are_rejected() {
         for text in [
-            "", "s", "-1s", "1e3", "inf", "1 2", "1,5h", "1h30", "1w", ".",
+            "", "s", "-1s", "1e3", "inf", "1 2", "1,5h", "1h30", "1x", ".",
         ] {
             assert!(parse(text).is_err(), "{text:?} should be rejected");
         }

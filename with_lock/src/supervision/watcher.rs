@@ -21,6 +21,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
+use humantime::format_duration;
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process, setsid};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -58,8 +59,8 @@ impl Watcher {
     pub(crate) fn command(&self) -> Command {
         let mut command = Command::new(&self.own_program);
         command.arg0(WATCHER);
-        command.arg(self.ttl.as_secs_f64().to_string());
-        command.arg(self.grace.as_secs_f64().to_string());
+        command.arg(format_duration(self.ttl).to_string());
+        command.arg(format_duration(self.grace).to_string());
         let group = self.group.to_possible_value();
         command.args(group.as_ref().map(|group| group.get_name()));
         command.arg(&self.own_program);

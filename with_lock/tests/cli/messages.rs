@@ -25,11 +25,9 @@ fn an_invalid_duration_is_explained_for_every_option() {
     let server = Server::start();
     for option in DURATION_OPTIONS {
         for (value, words) in [
-            ("1w", "unknown unit"),
-            ("1d2weeks", "unknown unit"),
-            ("5µs", "unknown unit"),
-            ("1h30", "each number needs a unit"),
-            ("-1s", "cannot be negative"),
+            ("5x", "with the units ms, s, m, h or d"),
+            ("1h30", "expected a duration"),
+            ("-1s", "expected a duration"),
             ("1,5h", "expected a duration"),
             ("soon", "expected a duration"),
             ("999999999999999999999d", "too long"),
