@@ -45,9 +45,8 @@ impl<'a> Abbreviated<'a> {
         if text.len() <= limit {
             return None;
         }
-        let is_boundary = |&at: &usize| text.is_char_boundary(at);
-        let start = (0..=limit / 4).rfind(is_boundary)?;
-        let end = (text.len() - limit / 16..=text.len()).find(is_boundary)?;
+        let start = text.floor_char_boundary(limit / 4);
+        let end = text.ceil_char_boundary(text.len() - limit / 16);
         Some(format!("{}…{}", &text[..start], &text[end..]))
     }
 }

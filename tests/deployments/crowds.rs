@@ -1,5 +1,6 @@
 //! A crowd of waiters for one shared lock sends its heartbeats in groups, on every deployment.
 
+use std::assert_matches;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
@@ -225,10 +226,7 @@ async fn p14_a_group_grants_nothing_that_the_replica_has_not_confirmed() {
     let (outcomes, ()) = tokio::join!(join_all((0..CROWD).map(|_| reader.lock())), release);
     replica.thaw();
     for outcome in outcomes {
-        assert!(
-            matches!(outcome, Err(Error::Unavailable { .. })),
-            "{outcome:?}"
-        );
+        assert_matches!(outcome, Err(Error::Unavailable { .. }));
     }
 }
 

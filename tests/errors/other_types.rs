@@ -1,6 +1,8 @@
 //! A lock never modifies a key of another type. `.ci/full` also runs these tests on Kvrocks, whose
 //! `SET NX` overwrites such keys.
 
+use std::assert_matches;
+
 use futures_util::future::join_all;
 use redis::{Value, pipe};
 use redlease::{Error, Lock, Locker};
@@ -75,7 +77,7 @@ async fn batched_acquires_leave_hashes_intact() {
     let outcomes = join_all(locks.iter().map(Lock::try_lock)).await;
     let (refused, granted) = outcomes.split_at(hashes.len());
     for (lock, outcome) in hashes.iter().zip(refused) {
-        assert!(matches!(outcome, Err(Error::Refused { .. })), "{outcome:?}");
+        assert_matches!(outcome, Err(Error::Refused { .. }));
         assert_eq!(server.command::<u8>(&["HGET", lock.key(), "ann"]), 1);
     }
     assert!(granted.iter().all(|outcome| matches!(outcome, Ok(Some(_)))));
@@ -130,7 +132,7 @@ async fn p1_a_shared_lock_stays_held_when_a_mutex_of_its_name_is_watched() {
         let guard = lock.lock().await.unwrap();
         let outcome = other.mutex(KEY).watch().changed().await.map(drop);
         guard.renew().await.unwrap();
-        assert!(matches!(outcome, Err(Error::Refused { .. })), "{outcome:?}");
+        assert_matches!(outcome, Err(Error::Refused { .. }));
         guard.unlock().await.unwrap();
     }
 }

@@ -1,6 +1,7 @@
 //! Acquires wait while there is a backlog of releases from dropped guards. These tests run in
 //! memory, with a paused clock.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -141,8 +142,5 @@ async fn close_immediately_fails_callers_waiting_for_admission() {
     assert!((&mut call).now_or_never().is_none());
     assert!(locker.close(TTL).now_or_never().is_none());
     let outcome = call.now_or_never();
-    assert!(
-        matches!(outcome, Some(Err(Error::Closed { .. }))),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Some(Err(Error::Closed { .. })));
 }

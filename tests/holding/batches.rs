@@ -1,6 +1,7 @@
 //! Concurrent acquires and releases are batched into a few script calls. Batching must not affect
 //! the result of any request, its timing, or what it leaves behind.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::task::{Context, Wake};
@@ -133,7 +134,7 @@ async fn a_failed_acquire_does_not_affect_the_rest_of_its_batch() {
     for (number, answer) in answers.into_iter().enumerate() {
         match number {
             _ if number == hash || number == wrong => {
-                assert!(matches!(answer, Err(Error::Refused { .. })), "{answer:?}");
+                assert_matches!(answer, Err(Error::Refused { .. }));
             }
             _ if number == taken => assert!(answer.unwrap().is_none()),
             _ if number == ahead => {
@@ -181,7 +182,7 @@ async fn a_lock_with_partial_permissions_does_not_affect_the_rest_of_its_batch()
     let answers = join_all(locks.iter().map(Lock::lock)).await;
     for (lock, answer) in locks.iter().zip(answers) {
         match lock.key() {
-            "half" => assert!(matches!(answer, Err(Error::Refused { .. })), "{answer:?}"),
+            "half" => assert_matches!(answer, Err(Error::Refused { .. })),
             _ => assert!(!answer.unwrap().is_lost()),
         }
     }

@@ -1,5 +1,6 @@
 //! Tests for the blocking API against a real server, on plain threads without a runtime.
 
+use std::assert_matches;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -123,14 +124,14 @@ fn run_checked_returns_the_result_of_the_job_unless_the_lease_was_lost() {
 
     let remove = |guard: &LockGuard| server.command::<()>(&["DEL", guard.key()]);
     let unnoticed = lock.run_checked(remove);
-    assert!(matches!(unnoticed, Err(Error::Lost(_))), "{unnoticed:?}");
+    assert_matches!(unnoticed, Err(Error::Lost(_)));
     let noticed = lock.run_checked(|guard| {
         remove(guard);
         eventually_blocking("the guard reports the loss of its deleted key", || {
             guard.is_lost()
         });
     });
-    assert!(matches!(noticed, Err(Error::Lost(_))), "{noticed:?}");
+    assert_matches!(noticed, Err(Error::Lost(_)));
 }
 
 #[test]
@@ -201,7 +202,7 @@ fn close_ends_waiters_and_guards() {
     let waiter = std::thread::spawn(move || lock.lock());
     locker.close(DEADLINE).unwrap();
     let end = waiter.join().unwrap();
-    assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
+    assert_matches!(end, Err(Error::Closed { .. }));
     assert!(guard.is_lost());
     assert!(!server.exists(guard.key()));
 }

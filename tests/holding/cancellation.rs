@@ -1,5 +1,6 @@
 //! A cancelled acquire leaves nothing behind (P10).
 
+use std::assert_matches;
 use std::future::Future;
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -149,10 +150,7 @@ async fn p10_an_acquire_whose_reply_never_comes_leaves_no_key() {
     let outcome = timeout(DEADLINE, lock.lock())
         .await
         .expect("`lock` should give up after the outage limit");
-    assert!(
-        matches!(outcome, Err(Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(Error::Unavailable { .. }));
     assert!(
         server.calls("evalsha") > before,
         "the acquire request should have reached the server"
@@ -194,10 +192,7 @@ async fn p10_try_lock_for_on_a_stalled_connection_leaves_no_key() {
     let limit = Duration::from_millis(200);
     let outcome = timeout(DEADLINE, lock.try_lock_for(limit)).await.unwrap();
     // The result must not be `None`, because the server never said that the lock is taken.
-    assert!(
-        matches!(outcome, Err(Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(Error::Unavailable { .. }));
     proxy.pass();
     locker.close(DEADLINE).await.unwrap();
     until_released([&server], [&key]).await;
@@ -227,10 +222,7 @@ async fn p10_an_acquire_that_times_out_on_a_dead_connection_leaves_no_key() {
     let lock = locker.mutex(&key).ttl(TTL);
     proxy.go_silent_after(&key);
     let outcome = lock.try_lock_for(Duration::from_millis(200)).await;
-    assert!(
-        matches!(outcome, Err(Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(Error::Unavailable { .. }));
     until_released([&server], [&key]).await;
 }
 

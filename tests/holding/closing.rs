@@ -1,5 +1,6 @@
 //! `close` returns `Ok` if and only if the locker's keys have been released.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
@@ -52,7 +53,7 @@ async fn close_fails_on_a_refused_release_and_the_next_close_retries_it() {
         refuse_scripts(&proxy);
         drop(guard);
         let closed = api.close(&locker, DEADLINE).await;
-        assert!(matches!(closed, Err(Error::Refused { .. })), "{closed:?}");
+        assert_matches!(closed, Err(Error::Refused { .. }));
         assert!(server.exists(lock.key()));
 
         proxy.unblock_command("EVALSHA");
@@ -81,7 +82,7 @@ async fn close_succeeds_after_a_refused_acquire() {
     let locker = Locker::connect(proxy.url()).await.unwrap();
     refuse_scripts(&proxy);
     let refused = locker.mutex(unique_key()).ttl(TTL).lock().await;
-    assert!(matches!(refused, Err(Error::Refused { .. })), "{refused:?}");
+    assert_matches!(refused, Err(Error::Refused { .. }));
     locker.close(DEADLINE).await.unwrap();
 }
 
@@ -161,12 +162,9 @@ async fn close_ends_the_retries_of_into_lease() {
     poll_pending(&mut giving);
     let giving = tokio::spawn(giving);
     let closed = locker.close(SHORT_TIMEOUT).await;
-    assert!(
-        matches!(closed, Err(Error::Unavailable { .. })),
-        "{closed:?}"
-    );
+    assert_matches!(closed, Err(Error::Unavailable { .. }));
     let given = done(giving).await;
-    assert!(matches!(given, Err(Error::Closed { .. })), "{given:?}");
+    assert_matches!(given, Err(Error::Closed { .. }));
 
     proxy.pass();
     locker.close(DEADLINE).await.unwrap();

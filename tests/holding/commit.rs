@@ -1,6 +1,7 @@
 //! Tests for pipelines that Redis only runs while the lock is held: what they return, and which
 //! ones are rejected.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::time::Duration;
@@ -142,10 +143,7 @@ async fn a_number_that_lua_would_round_is_not_returned_as_an_integer() {
     let exact: (i64,) = guard.commit(set(largest - 1).incr("n", 1)).await.unwrap();
     assert_eq!(exact, (largest,));
     let rounded = guard.commit::<(i64,)>(set(largest + 1).incr("n", 1)).await;
-    assert!(
-        matches!(rounded, Err(Error::Pipeline { .. })),
-        "{rounded:?}"
-    );
+    assert_matches!(rounded, Err(Error::Pipeline { .. }));
     assert_eq!(
         server.get("n"),
         Some((largest + 2).to_string()),
@@ -295,10 +293,7 @@ async fn a_commit_needs_the_permissions_that_its_pipeline_needs() {
     ] {
         let outcome = guard.commit::<()>(forbidden).await;
         if is_before_redis_7(&server) {
-            assert!(
-                matches!(outcome, Err(Error::Pipeline { .. })),
-                "{outcome:?}"
-            );
+            assert_matches!(outcome, Err(Error::Pipeline { .. }));
             server.command::<()>(&["SET", COUNT, "1"]);
             continue;
         }
@@ -492,6 +487,6 @@ fn commit_works_in_the_blocking_api() {
     server.command::<()>(&["SET", "a", "x"]);
     assert!(lock.force_release().unwrap());
     let lost = guard.commit::<(i64,)>(&count);
-    assert!(matches!(lost, Err(Error::Lost(_))), "{lost:?}");
+    assert_matches!(lost, Err(Error::Lost(_)));
     assert_eq!(server.get("a").as_deref(), Some("x"));
 }

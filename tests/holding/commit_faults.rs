@@ -1,6 +1,7 @@
 //! Tests for commits from holders that have lost the lock or that get no reply. Only the current
 //! holder's writes may be applied.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -45,7 +46,7 @@ async fn assert_refused(server: &Server, guard: LockGuard, reason: LostReason) {
         loop {
             let before = scripts(server);
             let again = guard.commit::<()>(pipe().set("written", 1)).await;
-            assert!(matches!(again, Err(Error::Lost(_))), "{again:?}");
+            assert_matches!(again, Err(Error::Lost(_)));
             if scripts(server) == before {
                 break;
             }
@@ -128,10 +129,7 @@ async fn a_commit_without_a_reply_is_in_doubt_and_not_repeated() {
     guard.commit::<()>(pipe().incr("n", 1)).await.unwrap();
     proxy.swallow_replies();
     let unknown = guard.commit::<()>(pipe().incr("n", 1)).await;
-    assert!(
-        matches!(unknown, Err(Error::Unavailable { .. })),
-        "{unknown:?}"
-    );
+    assert_matches!(unknown, Err(Error::Unavailable { .. }));
     assert_eq!(
         server.get("n").as_deref(),
         Some("2"),
@@ -201,10 +199,7 @@ async fn a_late_commit_is_not_applied_once_the_next_holder_has_the_lock() {
             .await;
         } else {
             let unknown = commit.as_mut().await;
-            assert!(
-                matches!(unknown, Err(Error::Unavailable { .. })),
-                "{unknown:?}"
-            );
+            assert_matches!(unknown, Err(Error::Unavailable { .. }));
         }
         match end {
             "forgotten" => std::mem::forget(commit),

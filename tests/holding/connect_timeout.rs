@@ -1,5 +1,6 @@
 //! Tests for how long connecting waits for servers that are slow, hanging or unreachable.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use redlease::{Error, Locker, blocking};
@@ -86,7 +87,7 @@ async fn a_server_that_hangs_is_unavailable_after_five_seconds() {
         .await
         .expect("connecting should not hang")
         .expect_err("connecting to a frozen server should fail");
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     assert!(began.elapsed() >= FIRST_REPLY_TIMEOUT);
 }
 
@@ -106,11 +107,11 @@ async fn connect_does_not_wait_for_a_closed_port_or_a_hanging_minority() {
     let none = Locker::connect(&gone)
         .await
         .expect_err("connecting to a closed port should fail");
-    assert!(matches!(none, Error::Unavailable { .. }), "{none:?}");
+    assert_matches!(none, Error::Unavailable { .. });
     let none = Locker::cluster([&gone])
         .await
         .expect_err("connecting to a closed port should fail");
-    assert!(matches!(none, Error::Unavailable { .. }), "{none:?}");
+    assert_matches!(none, Error::Unavailable { .. });
     assert!(
         began.elapsed() < FIRST_REPLY_TIMEOUT,
         "{:?}",

@@ -1,5 +1,6 @@
 //! Tests for how connections are opened, shared and replaced, against real servers.
 
+use std::assert_matches;
 use std::error::Error as _;
 use std::future::Future;
 use std::net::TcpListener;
@@ -649,7 +650,7 @@ async fn p13_a_call_gets_its_full_timeout_to_connect_if_the_watchdogs_connection
     sleep(command_timeout * 55 / 100).await;
     (opened..100).for_each(|number| proxy.resume_connection(number));
     let holder = done(call).await;
-    assert!(matches!(holder, Ok(None)), "{holder:?}");
+    assert_matches!(holder, Ok(None));
 }
 
 #[tokio::test]
@@ -709,10 +710,7 @@ async fn p13_a_connection_that_breaks_while_it_is_opened_is_not_a_refusal() {
         }
     });
     let outcome = Locker::connect(format!("redis://127.0.0.1:{port}/")).await;
-    assert!(
-        matches!(outcome, Err(Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(Error::Unavailable { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]

@@ -1,6 +1,7 @@
 //! Tests for credentials that are fetched for every new connection, which is needed for auth tokens
 //! that expire.
 
+use std::assert_matches;
 use std::error::Error as _;
 use std::fmt;
 use std::sync::Arc;
@@ -103,7 +104,7 @@ fn kill_connections(server: &Server) {
 }
 
 fn cause(error: &Error) -> &(dyn std::error::Error + 'static) {
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     error.source().expect("the error should have a source")
 }
 
@@ -195,7 +196,7 @@ async fn credentials_from_the_provider_override_the_url() {
             .connect(&url)
             .await
             .expect_err("a wrong password from the provider should be rejected");
-        assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+        assert_matches!(error, Error::Refused { .. });
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests that drop many guards and cancel many calls. All of their keys must be released, and other
 //! locks must stay held.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -266,10 +267,7 @@ async fn p13_guards_that_are_dropped_in_an_outage_are_released_after_it() {
     drop(guards);
     let lock = locker.mutex("k").outage_limit(Duration::from_millis(300));
     let outcome = lock.lock().await;
-    assert!(
-        matches!(outcome, Err(redlease::Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(redlease::Error::Unavailable { .. }));
     proxy.pass();
     eventually("the dropped guards' keys are deleted", || {
         taken(&server) == 0

@@ -1,5 +1,6 @@
 //! `LockGuard::extend` when a server loses, misses or delays the extension.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use redlease::{Error, InMemory, Locker, LostReason};
@@ -88,10 +89,7 @@ async fn p14_an_extension_counts_only_when_the_replicas_have_it() {
     let guard = locker.mutex("job").lock().await.unwrap();
     set.servers[1].freeze();
     let failed = guard.extend(HOUR).await;
-    assert!(
-        matches!(failed, Err(Error::Unavailable { .. })),
-        "{failed:?}"
-    );
+    assert_matches!(failed, Err(Error::Unavailable { .. }));
     assert!(guard.remaining() <= TTL);
 
     set.servers[1].thaw();

@@ -1,5 +1,6 @@
 //! Tests for how and when a guard is lost, against a real server.
 
+use std::assert_matches;
 use std::error::Error as _;
 use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -302,7 +303,7 @@ async fn p7_a_deleted_key_is_a_loss_and_stays_deleted() {
         assert_eq!(server.command::<i64>(&["DEL", key]), 1);
     })
     .await;
-    assert!(matches!(reason, LostReason::Removed), "{reason:?}");
+    assert_matches!(reason, LostReason::Removed);
     assert!(!server.exists(&key));
 }
 
@@ -312,7 +313,7 @@ async fn p7_flushall_is_a_loss_and_leaves_nothing() {
         server.command::<()>(&["FLUSHALL"]);
     })
     .await;
-    assert!(matches!(reason, LostReason::Removed), "{reason:?}");
+    assert_matches!(reason, LostReason::Removed);
     assert_eq!(server.command::<i64>(&["DBSIZE"]), 0);
 }
 
@@ -322,7 +323,7 @@ async fn p6_a_stolen_key_is_neither_renewed_nor_deleted() {
         server.command::<()>(&["SET", key, "thief", "PX", "50000"]);
     })
     .await;
-    assert!(matches!(reason, LostReason::Stolen), "{reason:?}");
+    assert_matches!(reason, LostReason::Stolen);
     assert_eq!(server.get(&key).as_deref(), Some("thief"));
     // Our TTL was longer, so this would detect a renewal of the thief's key.
     assert!(pttl(&server, &key) <= Duration::from_secs(50));
@@ -529,5 +530,5 @@ async fn run_reports_a_loss_even_if_the_job_ends_before_it_is_noticed() {
     let outcome = lock
         .run(async |guard| server.command::<()>(&["DEL", guard.key()]))
         .await;
-    assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::Lost(_)));
 }

@@ -2,6 +2,7 @@
 //! slot migrations. Also covers holder timestamps, and `Lock::force_release_owner` with several
 //! owners.
 
+use std::assert_matches;
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
@@ -137,10 +138,7 @@ async fn a_scan_may_take_longer_than_the_command_timeout_but_a_broken_one_is_an_
         proxy.cut();
     };
     let (listed, ()) = tokio::join!(locker.list("job"), cut);
-    assert!(
-        matches!(listed, Err(Error::Unavailable { .. })),
-        "{listed:?}"
-    );
+    assert_matches!(listed, Err(Error::Unavailable { .. }));
     proxy.pass();
     // `list` does not retry, and may still meet a connection that was opened during the cut.
     let recovered = async {
@@ -230,13 +228,13 @@ async fn a_cluster_is_listed_whole_or_not_at_all() {
 
     let one_master = Locker::builder().connect_lazily(cluster.nodes[0].url());
     let listed = one_master.unwrap().list("").await;
-    assert!(matches!(listed, Err(Error::Refused { .. })), "{listed:?}");
+    assert_matches!(listed, Err(Error::Refused { .. }));
 
     let slot_move = cluster.move_slot(slot_of(&moved), 0);
     slot_move.import();
     slot_move.migrate();
     let error = locker.list("").await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     slot_move.move_keys();
     slot_move.assign();
     cluster.settled().await;
@@ -253,10 +251,7 @@ async fn a_cluster_is_listed_whole_or_not_at_all() {
 
     cluster.nodes[2].kill();
     let listed = locker.list("").await;
-    assert!(
-        matches!(listed, Err(Error::Unavailable { .. })),
-        "{listed:?}"
-    );
+    assert_matches!(listed, Err(Error::Unavailable { .. }));
 }
 
 #[tokio::test]
@@ -364,16 +359,10 @@ async fn a_quorum_lists_what_a_majority_has() {
     servers.0[2].kill();
     assert_eq!(names(&locker, "maj").await, ["majority"]);
     let undecided = locker.list("min").await;
-    assert!(
-        matches!(undecided, Err(Error::Unavailable { .. })),
-        "{undecided:?}"
-    );
+    assert_matches!(undecided, Err(Error::Unavailable { .. }));
     servers.0[1].kill();
     let listed = locker.list("none").await;
-    assert!(
-        matches!(listed, Err(Error::Unavailable { .. })),
-        "{listed:?}"
-    );
+    assert_matches!(listed, Err(Error::Unavailable { .. }));
 }
 
 #[tokio::test]
@@ -488,10 +477,7 @@ async fn force_release_owner_frees_only_that_owners_shares() {
         assert!(lost.renew().await.is_err());
         kept.renew().await.unwrap();
         let other_kind = b.mutex("readers").force_release_owner("a:b").await;
-        assert!(
-            matches!(other_kind, Err(Error::Refused { .. })),
-            "{other_kind:?}"
-        );
+        assert_matches!(other_kind, Err(Error::Refused { .. }));
     }
 }
 

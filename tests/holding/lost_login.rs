@@ -1,6 +1,7 @@
 //! Tests for open connections that lose their login, and for credential providers that briefly lag
 //! behind.
 
+use std::assert_matches;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -161,7 +162,7 @@ async fn a_forbidden_key_is_refused_and_reconnects_are_rate_limited() {
             .lock()
             .await
             .expect_err("locking a key that the ACL forbids should fail");
-        assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+        assert_matches!(error, Error::Refused { .. });
     }
     let openings = (provider.calls() - before) as u64;
     // Each of the two runtimes may reconnect once per second.
@@ -244,7 +245,7 @@ async fn a_user_without_permissions_is_eventually_refused_and_reconnects_back_of
             .lock()
             .await
             .expect_err("`lock` should fail for a user that may not run scripts");
-        assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+        assert_matches!(error, Error::Refused { .. });
     }
     // Each of the two runtimes backs off from 10 ms to 500 ms.
     let allowed = 20 + 10 * usize::try_from(began.elapsed().as_secs()).unwrap();

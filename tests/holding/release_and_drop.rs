@@ -1,5 +1,6 @@
 //! No key is left behind, no matter where a guard is released or dropped.
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::io::Read;
 use std::process::Stdio;
@@ -87,10 +88,7 @@ async fn an_unanswered_release_fails_and_continues_in_the_background() {
     let release = timeout(DEADLINE, guard.unlock())
         .await
         .expect("`unlock` should not hang on a frozen server");
-    assert!(
-        matches!(release, Err(redlease::Error::Unavailable { .. })),
-        "{release:?}"
-    );
+    assert_matches!(release, Err(redlease::Error::Unavailable { .. }));
     server.thaw();
     until_released([&server], [&key]).await;
 }
@@ -259,10 +257,7 @@ async fn close_fails_waiters_releases_guards_and_waits_for_the_releases() {
     assert!(matches!(reason, Some(redlease::LostReason::Closed)));
     for waiter in [behind, polling] {
         let end = timeout(DEADLINE, waiter).await.unwrap().unwrap();
-        assert!(
-            matches!(end, Err(redlease::Error::Closed { .. })),
-            "{end:?}"
-        );
+        assert_matches!(end, Err(redlease::Error::Closed { .. }));
     }
     let late = locker.mutex(unique_key()).lock().await;
     assert!(matches!(late, Err(redlease::Error::Closed { .. })));

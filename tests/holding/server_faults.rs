@@ -1,5 +1,6 @@
 //! Tests for how server faults affect a held guard and an acquire (P13), against a real server.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use redlease::{Error, LockGuard, Locker};
@@ -122,10 +123,7 @@ async fn p13_a_replica_is_unavailable_and_an_acquire_waits_for_its_promotion() {
     server.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]);
     let short = lock.clone().outage_limit(Duration::from_millis(200));
     for outcome in [short.lock().await.map(Some), short.try_lock().await] {
-        assert!(
-            matches!(outcome, Err(Error::Unavailable { .. })),
-            "{outcome:?}"
-        );
+        assert_matches!(outcome, Err(Error::Unavailable { .. }));
     }
     let patient = tokio::spawn(async move { lock.outage_limit(DEADLINE).lock().await });
     server.command::<()>(&["REPLICAOF", "NO", "ONE"]);
@@ -152,10 +150,7 @@ async fn p13_a_guard_survives_out_of_memory() {
     let short = locker.mutex(unique_key()).ttl(TTL);
     let short = short.outage_limit(Duration::from_millis(100));
     let outcome = short.try_lock().await;
-    assert!(
-        matches!(outcome, Err(Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(Error::Unavailable { .. }));
     assert_survived(&server, guard).await;
     server.command::<()>(&["CONFIG", "SET", "maxmemory", "0"]);
     assert!(short.try_lock().await.unwrap().is_some());
@@ -186,7 +181,7 @@ async fn p13_a_dead_server_is_reported_as_unavailable_not_taken() {
     ];
     for outcome in outcomes {
         let error = outcome.expect_err("acquiring from a dead server should fail");
-        assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+        assert_matches!(error, Error::Unavailable { .. });
         assert_eq!(error.key(), Some(lock.key()));
         let text = error.to_string();
         assert!(text.contains(&server.port.to_string()), "{text}");
@@ -227,7 +222,7 @@ async fn p13_a_loading_server_is_waited_for() {
     server.restart();
     let lock = locker.mutex(unique_key()).outage_limit(DEADLINE);
     let during = lock.try_lock().await;
-    assert!(matches!(during, Ok(Some(_))), "{during:?}");
+    assert_matches!(during, Ok(Some(_)));
     guard.unlock().await.unwrap();
 }
 
@@ -239,10 +234,7 @@ async fn p13_a_cluster_without_slots_is_unavailable_and_one_with_them_works() {
     let lock = locker.mutex(&key).ttl(TTL).renew_every(RENEW_EVERY);
     let short = lock.clone().outage_limit(Duration::from_millis(200));
     let outcome = short.try_lock().await;
-    assert!(
-        matches!(outcome, Err(Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(Error::Unavailable { .. }));
     server.own_all_slots();
     let lock = lock.outage_limit(DEADLINE);
     let guard = timeout(DEADLINE, lock.lock()).await.unwrap().unwrap();

@@ -2,6 +2,7 @@
 
 #![cfg(target_os = "linux")]
 
+use std::assert_matches;
 use std::convert::Infallible;
 use std::error::Error as _;
 use std::time::Duration;
@@ -80,7 +81,7 @@ async fn child() {
         .lock()
         .await
         .expect_err("connecting should need a thread");
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     let source = error.source().unwrap().to_string();
     assert!(source.contains("cannot start a thread"), "{source}");
     // The source of an error about sentinels lists a cause for each of them.
@@ -105,7 +106,7 @@ async fn assert_no_locker_can_start(url: &str) {
         blocking::Locker::connect(url).map(drop),
     ] {
         let error = outcome.expect_err("the watchdog should need a thread");
-        assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+        assert_matches!(error, Error::Unavailable { .. });
         let message = error.to_string();
         assert!(message.contains("cannot start a thread"), "{message}");
     }

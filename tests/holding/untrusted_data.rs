@@ -1,6 +1,7 @@
 //! Other clients can write to a lock's auxiliary keys and publish on its channels, so that data
 //! must not be trusted.
 
+use std::assert_matches;
 use std::error::Error as _;
 use std::time::Duration;
 
@@ -131,7 +132,7 @@ async fn p8_an_invalid_fencing_counter_fails_the_acquire_and_is_named_in_the_err
             lock.try_lock_for(TTL).await,
         ] {
             let error = outcome.expect_err(&format!("the counter {counter:?} should be refused"));
-            assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+            assert_matches!(error, Error::Refused { .. });
             let why = error
                 .source()
                 .expect("the error should have a source")
@@ -153,7 +154,7 @@ async fn p8_an_invalid_fencing_counter_fails_the_acquire_and_is_named_in_the_err
         let outcome = within(TTL / 2, "the waiter's `lock` call returns", waiter)
             .await
             .unwrap();
-        assert!(matches!(outcome, Err(Error::Refused { .. })), "{outcome:?}");
+        assert_matches!(outcome, Err(Error::Refused { .. }));
         until_released([&server], [&key]).await;
         assert_eq!(server.get(&fence).as_deref(), Some(counter));
     }
@@ -178,7 +179,7 @@ async fn p8_a_quorum_takes_no_fencing_token_from_invalid_counters() {
         .try_lock()
         .await
         .expect_err("`try_lock` should fail if two of three counters are invalid");
-    assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+    assert_matches!(error, Error::Refused { .. });
     let why = error
         .source()
         .expect("the error should have a source")

@@ -1,5 +1,6 @@
 //! An acquire that the server denies without running it has set nothing, so it needs no release.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -32,7 +33,7 @@ fn builder() -> (Builder, String) {
 
 async fn assert_refused_quietly(locker: &Locker, prefix: &str, locks: &[Lock]) {
     for outcome in join_all(locks.iter().map(Lock::try_lock)).await {
-        assert!(matches!(outcome, Err(Error::Refused { .. })), "{outcome:?}");
+        assert_matches!(outcome, Err(Error::Refused { .. }));
     }
     let closed = locker.close(DEADLINE).await;
     assert_eq!(logs::lines(&[UNCONFIRMED, prefix]), [""; 0]);
@@ -99,7 +100,7 @@ async fn p10_an_attempt_without_a_reply_is_still_undone_if_its_retry_is_denied()
         server.add_user("ann", &["resetkeys", "~lock:*"]);
         proxy.cut();
         let outcome = done(locking).await;
-        assert!(matches!(outcome, Err(Error::Refused { .. })), "{outcome:?}");
+        assert_matches!(outcome, Err(Error::Refused { .. }));
         logs::until_lines(&[UNCONFIRMED, &prefix]).await;
     }
 }

@@ -1,6 +1,7 @@
 //! If Redis loses the weight of a writer or of a holder of several permits, others can acquire the
 //! lock alongside it. Its lease must therefore be reported as lost.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -34,7 +35,7 @@ async fn assert_reports_loss(call: impl AsyncFn(LockGuard) -> Result<(), Error>)
         let key = guard.key().to_owned();
         evict_weights(&server, &key);
         let outcome = call(guard).await;
-        assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+        assert_matches!(outcome, Err(Error::Lost(_)));
         until_released([&server], [&key]).await;
         assert!(!server.exists("data"));
     }
@@ -76,7 +77,7 @@ async fn p1_a_lease_without_its_weight_is_not_adopted() {
         let lease = guard.into_lease().await.unwrap();
         evict_weights(&server, &key);
         let adopted = locker.adopt(&lease).await;
-        assert!(matches!(adopted, Err(Error::Lost(_))), "{adopted:?}");
+        assert_matches!(adopted, Err(Error::Lost(_)));
         assert!(!server.exists(&key));
     }
 }
@@ -88,7 +89,7 @@ async fn p1_downgrade_reports_a_lost_weight() {
     let guard = writer.lock().await.unwrap();
     evict_weights(&server, guard.key());
     let outcome = guard.downgrade().await;
-    assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::Lost(_)));
 }
 
 #[tokio::test]
@@ -127,7 +128,7 @@ async fn p1_a_writer_without_its_weight_is_not_kept_for_another_handover_window(
     poll_pending(&mut next);
     evict_weights(&server, &key);
     let outcome = guard.unlock().await;
-    assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::Lost(_)));
     let _next = within(DEADLINE, "the next writer gets the lock", next)
         .await
         .unwrap();

@@ -1,5 +1,6 @@
 //! Multi-key locks.
 
+use std::assert_matches;
 use std::error::Error as _;
 use std::future::poll_fn;
 use std::task::Poll;
@@ -491,7 +492,7 @@ async fn a_key_of_another_kind_is_refused_and_named_in_the_error() {
     for outcome in [all.try_lock().await, all.lock().await.map(Some)] {
         let error =
             outcome.expect_err("the acquire should fail because a reader holds one of the keys");
-        assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+        assert_matches!(error, Error::Refused { .. });
         let told = error
             .source()
             .expect("the error should have the server's reply as its source")
@@ -624,10 +625,7 @@ async fn p10_an_acquire_whose_reply_is_lost_leaks_no_key() {
         short.lock(),
     )
     .await;
-    assert!(
-        matches!(outcome, Err(Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(Error::Unavailable { .. }));
     assert!(
         scripts(&server) > before,
         "the acquire request should have reached the server"
@@ -672,11 +670,8 @@ async fn p13_a_waiter_behind_a_multi_key_acquire_fails_at_its_own_outage_limit()
     let (first, behind) = within(DEADLINE, "both calls fail", calls).await;
     let took = began.elapsed();
     server.thaw();
-    assert!(matches!(first, Err(Error::Unavailable { .. })), "{first:?}");
-    assert!(
-        matches!(behind, Err(Error::Unavailable { .. })),
-        "{behind:?}"
-    );
+    assert_matches!(first, Err(Error::Unavailable { .. }));
+    assert_matches!(behind, Err(Error::Unavailable { .. }));
     assert!(took < limit * 3 / 2, "{took:?}");
 }
 
@@ -731,7 +726,7 @@ async fn keys_are_sorted_and_deduplicated() {
         .to_string();
     assert!(problem.contains("at least one key"), "{problem}");
     let empty = locker.all(["a", ""]).try_lock().await;
-    assert!(matches!(empty, Err(Error::Invalid { .. })), "{empty:?}");
+    assert_matches!(empty, Err(Error::Invalid { .. }));
 }
 
 #[tokio::test]

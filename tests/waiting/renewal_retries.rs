@@ -1,5 +1,6 @@
 //! Explicit calls to `renew`, `extend` and `downgrade` while the store is unavailable.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use redlease::{Error, InMemory, LostReason, blocking};
@@ -87,10 +88,7 @@ async fn a_long_outage_fails_renew_within_the_outage_limit_or_half_of_the_lease(
             let began = Instant::now();
             let failed = guard.renew().await;
             let took = began.elapsed();
-            assert!(
-                matches!(failed, Err(Error::Unavailable { .. })),
-                "{failed:?}"
-            );
+            assert_matches!(failed, Err(Error::Unavailable { .. }));
             assert!(took.abs_diff(expected) < SECOND / 10, "{ttl:?}: {took:?}");
             assert!(guard.remaining() > ttl * 4 / 10);
         }
@@ -105,10 +103,7 @@ async fn a_hanging_renew_does_not_use_up_the_second_half_of_the_lease() {
     let guard = store.locker().mutex("k").ttl(ttl).lock().await.unwrap();
     store.hang_next(1000);
     let failed = guard.renew().await;
-    assert!(
-        matches!(failed, Err(Error::Unavailable { .. })),
-        "{failed:?}"
-    );
+    assert_matches!(failed, Err(Error::Unavailable { .. }));
     assert!(guard.remaining() > ttl * 4 / 10, "{:?}", guard.remaining());
 }
 
@@ -128,7 +123,7 @@ async fn closing_the_locker_ends_a_pending_renew_immediately() {
             locker.close(SECOND).await
         };
         let ((outcome, took), _) = tokio::join!(renewal, close);
-        assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+        assert_matches!(outcome, Err(Error::Lost(_)));
         assert_eq!(guard.lost_reason(), Some(LostReason::Closed));
         assert!(took < OUTAGE + SECOND / 100, "{took:?}");
     }
@@ -144,7 +139,7 @@ async fn renew_reports_a_loss_if_the_key_is_gone_after_an_outage() {
         guard.renew().await
     };
     let outcome = during_outage(&store, renewal).await;
-    assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::Lost(_)));
     assert!(began.elapsed() < 2 * OUTAGE, "{:?}", began.elapsed());
 }
 
@@ -160,7 +155,7 @@ async fn p6_a_term_that_has_ended_stops_renewing() {
         drop(campaign);
     };
     let (outcome, ()) = tokio::join!(term.renew(), resign);
-    assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::Lost(_)));
     assert!(began.elapsed() < 2 * OUTAGE, "{:?}", began.elapsed());
 }
 
@@ -172,9 +167,6 @@ async fn renewing_a_long_term_fails_after_the_lockers_outage_limit() {
     store.set_available(false);
     let began = Instant::now();
     let failed = term.renew().await;
-    assert!(
-        matches!(failed, Err(Error::Unavailable { .. })),
-        "{failed:?}"
-    );
+    assert_matches!(failed, Err(Error::Unavailable { .. }));
     assert!(began.elapsed() < 11 * SECOND, "{:?}", began.elapsed());
 }

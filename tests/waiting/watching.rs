@@ -1,5 +1,6 @@
 //! How many requests a watch sends, and how it handles faults in each deployment.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
@@ -339,7 +340,7 @@ async fn a_watch_reports_a_long_outage_once_and_then_the_recovery() {
         watch.changed(),
     )
     .await;
-    assert!(matches!(long, Err(Error::Unavailable { .. })), "{long:?}");
+    assert_matches!(long, Err(Error::Unavailable { .. }));
     assert!(
         timeout(6 * limit, watch.changed()).await.is_err(),
         "the watch must report the outage only once"
@@ -356,7 +357,7 @@ async fn a_watch_reports_a_refusal_immediately_and_only_once_and_continues() {
     let refused = watch.changed();
     let what = "the watch reports the refusal, without waiting for its outage_limit";
     let refused = within(Duration::from_millis(1), what, refused).await;
-    assert!(matches!(refused, Err(Error::Refused { .. })), "{refused:?}");
+    assert_matches!(refused, Err(Error::Refused { .. }));
     assert!(timeout(DEADLINE, watch.changed()).await.is_err());
     drop(of_another_kind);
     until_owner(&mut watch, None).await;

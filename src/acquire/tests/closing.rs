@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 #[tokio::test(start_paused = true)]
@@ -7,14 +9,14 @@ async fn closing_fails_a_pending_acquire() {
     let waiting = f.acquire(Wait::Unbounded);
     let close = async { f.core.close() };
     let (end, ()) = tokio::join!(waiting, close);
-    assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
+    assert_matches!(end, Err(Error::Closed { .. }));
     f.store.always(None);
     assert!(
         f.is_free().await,
         "P10: the failed acquire must not leave a key behind"
     );
     let late = f.acquire(Wait::TryOnce).await;
-    assert!(matches!(late, Err(Error::Closed { .. })), "{late:?}");
+    assert_matches!(late, Err(Error::Closed { .. }));
 }
 
 #[tokio::test(start_paused = true)]
@@ -24,7 +26,7 @@ async fn p10_a_grant_that_arrives_as_the_locker_closes_is_released() {
     let acquire = f.acquire(Wait::Unbounded);
     let close = async { f.core.close() };
     let (end, ()) = tokio::join!(acquire, close);
-    assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
+    assert_matches!(end, Err(Error::Closed { .. }));
     assert!(f.is_free().await);
 }
 
@@ -40,7 +42,7 @@ async fn p10_closing_waits_until_an_acquire_without_a_reply_is_undone() {
         f.is_free().await
     };
     let (end, is_free) = tokio::join!(acquire, close);
-    assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
+    assert_matches!(end, Err(Error::Closed { .. }));
     assert!(is_free);
 }
 
@@ -58,11 +60,11 @@ async fn p10_a_grant_that_arrives_after_the_watchdog_has_stopped_is_released() {
     f.store.next([InjectedFault::YieldOnce]);
     let acquire = f.acquire(Wait::Unbounded);
     let (end, ()) = tokio::join!(acquire, stop_watchdog(&f));
-    assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
+    assert_matches!(end, Err(Error::Closed { .. }));
     let holder = f.store.holders(&f.key, Kind::Mutex, 1000, TIMEOUT).await;
     assert!(holder.unwrap().holders.is_empty());
     let late = f.acquire(Wait::TryOnce).await;
-    assert!(matches!(late, Err(Error::Closed { .. })), "{late:?}");
+    assert_matches!(late, Err(Error::Closed { .. }));
 }
 
 #[tokio::test]
@@ -75,9 +77,9 @@ async fn a_local_waiter_fails_with_closed_if_the_watchdog_stops() {
         .expect("the acquire should get the lock");
     let waiting = f.acquire(Wait::Unbounded);
     let (end, ()) = tokio::join!(waiting, stop_watchdog(&f));
-    assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
+    assert_matches!(end, Err(Error::Closed { .. }));
     let reason = lock.lease().lost_reason();
-    assert!(matches!(reason, Some(LostReason::Closed)), "{reason:?}");
+    assert_matches!(reason, Some(LostReason::Closed));
 }
 
 /// The grant must be released even if the future is dropped while it is waiting.

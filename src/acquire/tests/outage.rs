@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 #[tokio::test(start_paused = true)]
@@ -58,7 +60,7 @@ async fn p13_a_dead_store_is_unavailable_after_the_outage_limit() {
             f.store.always(Some(fault));
             let began = Instant::now();
             let error = f.acquire(wait).await.unwrap_err();
-            assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+            assert_matches!(error, Error::Unavailable { .. });
             let took = began.elapsed();
             assert!(
                 took >= OUTAGE_LIMIT && took < OUTAGE_LIMIT + TIMEOUT,
@@ -79,7 +81,7 @@ async fn p13_local_waiters_fail_after_their_own_outage_limit_if_the_store_is_dea
             tokio::time::sleep(late).await;
             let began = Instant::now();
             let error = f.acquire(Wait::Unbounded).await.unwrap_err();
-            assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+            assert_matches!(error, Error::Unavailable { .. });
             let took = began.elapsed();
             let soon = OUTAGE_LIMIT + 2 * TIMEOUT;
             assert!(
@@ -110,15 +112,15 @@ async fn p13_local_waiters_never_report_a_dead_store_as_a_taken_lock() {
     tokio::select! {
         end = &mut first => panic!("{end:?}"),
         end = f.acquire(Wait::Until(limit)) => {
-            assert!(matches!(end, Err(Error::Unavailable { .. })), "{end:?}");
+            assert_matches!(end, Err(Error::Unavailable { .. }));
         }
     }
     let end = f.acquire(Wait::TryOnce).await;
-    assert!(matches!(end, Err(Error::Unavailable { .. })), "{end:?}");
+    assert_matches!(end, Err(Error::Unavailable { .. }));
     f.store.always(None);
     let lock = first.await.unwrap();
     let end = f.acquire(Wait::TryOnce).await;
-    assert!(matches!(end, Ok(None)), "{end:?}");
+    assert_matches!(end, Ok(None));
     drop(lock);
 }
 
@@ -132,7 +134,7 @@ async fn p13_a_short_wait_behind_an_unanswered_request_fails_as_unavailable() {
     tokio::select! {
         end = &mut first => panic!("{end:?}"),
         end = f.acquire(Wait::Until(limit)) => {
-            assert!(matches!(end, Err(Error::Unavailable { .. })), "{end:?}");
+            assert_matches!(end, Err(Error::Unavailable { .. }));
         }
     }
     assert!(Instant::now() < limit + TIMEOUT / 2);
@@ -140,7 +142,7 @@ async fn p13_a_short_wait_behind_an_unanswered_request_fails_as_unavailable() {
     let lock = first.await.unwrap();
     let limit = Instant::now() + TIMEOUT / 4;
     let end = f.acquire(Wait::Until(limit)).await;
-    assert!(matches!(end, Ok(None)), "{end:?}");
+    assert_matches!(end, Ok(None));
     drop(lock);
 }
 
@@ -151,7 +153,7 @@ async fn a_limited_wait_for_a_dead_store_ends_in_time() {
     let limit = Duration::from_millis(1500);
     let began = Instant::now();
     let error = f.acquire(Wait::Until(began + limit)).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     assert!(began.elapsed() >= limit && began.elapsed() < limit + TIMEOUT);
 }
 
@@ -181,7 +183,7 @@ async fn a_permanent_refusal_fails_the_acquire_immediately() {
     let f = Fixture::new();
     f.store.next([InjectedFault::Refuse]);
     let error = f.acquire(Wait::Unbounded).await.unwrap_err();
-    assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+    assert_matches!(error, Error::Refused { .. });
     assert_eq!(f.store.acquires(), 1);
     f.assert_nothing_left("after a refusal").await;
 }
@@ -201,7 +203,7 @@ async fn p13_an_outage_is_no_longer_reported_after_it_ends() {
     tokio::select! {
         end = &mut second => panic!("{end:?}"),
         end = f.acquire(Wait::Until(limit)) => {
-            assert!(matches!(end, Err(Error::Unavailable { .. })), "{end:?}");
+            assert_matches!(end, Err(Error::Unavailable { .. }));
         }
     }
     f.store.always(None);
@@ -211,7 +213,7 @@ async fn p13_an_outage_is_no_longer_reported_after_it_ends() {
         "the acquire should keep waiting while another process holds the lock"
     );
     let end = f.acquire(Wait::TryOnce).await;
-    assert!(matches!(end, Ok(None)), "{end:?}");
+    assert_matches!(end, Ok(None));
     drop(lock);
 }
 
@@ -229,7 +231,7 @@ async fn p13_a_task_pause_during_a_transfer_does_not_count_towards_the_outage_li
     tokio::time::sleep(2 * OUTAGE_LIMIT).await;
     let resumed = Instant::now();
     let error = transfer.await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     let took = resumed.elapsed();
     assert!(
         took > OUTAGE_LIMIT - TIMEOUT && took <= OUTAGE_LIMIT,

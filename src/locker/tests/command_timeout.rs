@@ -1,6 +1,7 @@
 //! `command_timeout` applies to the requests that the in-memory store cannot delay on their own.
 //! `tests/conformance/in_memory/settings.rs` has the others.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,7 +60,7 @@ async fn the_timeout_limits_asking_why_a_release_found_no_key() {
     let guard = locker.mutex("k").lock().await.unwrap();
     store.next([ReportNotOurs, Hang]);
     let outcome = times_out(guard.unlock()).await;
-    assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::Lost(_)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,7 +72,7 @@ async fn the_timeout_limits_asking_why_a_lease_was_not_adopted() {
     store.next([YieldOnce]);
     store.always(Some(Hang));
     let outcome = times_out(locker.adopt(lease)).await;
-    assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::Lost(_)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,7 @@
 //! A guard that is returned after a stall outlives its TTL. `tests/holding/stalls.rs` runs the main
 //! cases on real servers.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -343,10 +344,7 @@ async fn p13_a_call_fails_if_its_first_key_always_expires_before_the_second_is_g
     let locker = Network::new().one_server_locker(450);
     let lock = locker.all(["one", "two"]).ttl(SECOND / 2);
     let call = timeout(20 * SECOND, lock.lock()).await;
-    assert!(
-        matches!(call, Ok(Err(Error::Unavailable { .. }))),
-        "{call:?}"
-    );
+    assert_matches!(call, Ok(Err(Error::Unavailable { .. })));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::error::Error as _;
 
 use tokio::time::timeout;
@@ -82,7 +83,7 @@ async fn p5_a_holders_renewal_fails_if_it_has_no_reply_by_the_deadline() {
     let renewal = tokio::spawn(lock.renew());
     until_cancelled(&lock.lease().token()).await;
     let error = renewal.await.unwrap().unwrap_err();
-    assert!(matches!(error, Error::Lost(_)), "{error:?}");
+    assert_matches!(error, Error::Lost(_));
     assert!(lock.lease().is_lost());
 }
 
@@ -95,7 +96,7 @@ async fn p4_renew_returns_a_loss_that_the_watchdog_has_not_reported_yet() {
     let key = key_of("k");
     f.store.force_release(&key, Kind::Mutex, TTL).await.unwrap();
     let renewed = lock.renew().await;
-    assert!(matches!(renewed, Err(Error::Lost(_))), "{renewed:?}");
+    assert_matches!(renewed, Err(Error::Lost(_)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,6 @@
 //! `Lock::campaign` elects one leader at a time.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -94,7 +95,7 @@ pub async fn a_follower_that_resigns_leaves_the_queue(b: Backend) {
 pub async fn close_and_bad_options_end_a_campaign(b: Backend) {
     let lock = b.lock(&b.one, &unique_key()).ttl(TTL);
     let invalid = lock.clone().ttl(Duration::ZERO).campaign().elected().await;
-    assert!(matches!(invalid, Err(Error::Invalid { .. })), "{invalid:?}");
+    assert_matches!(invalid, Err(Error::Invalid { .. }));
 
     let leader = lock.campaign();
     let term = elected(&leader).await;
@@ -109,7 +110,7 @@ pub async fn close_and_bad_options_end_a_campaign(b: Backend) {
             campaign.elected(),
         )
         .await;
-        assert!(matches!(outcome, Err(Error::Closed { .. })), "{outcome:?}");
+        assert_matches!(outcome, Err(Error::Closed { .. }));
         campaign.resign().await.unwrap();
     }
 }

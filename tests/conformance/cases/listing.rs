@@ -1,5 +1,6 @@
 //! Listing locks, and force-releasing them by owner.
 
+use std::assert_matches;
 use std::time::{Duration, SystemTime};
 
 use redlease::{Error, Holders, Holds, Lock, LockInfo, LostReason, blocking};
@@ -155,15 +156,12 @@ pub async fn force_release_owner_only_affects_the_named_owner(b: Backend) {
         );
     }
     let empty = lock.force_release_owner("").await;
-    assert!(matches!(empty, Err(Error::Invalid { .. })), "{empty:?}");
+    assert_matches!(empty, Err(Error::Invalid { .. }));
     guard.renew().await.unwrap();
 
     assert!(lock.force_release_owner(&owner).await.unwrap());
     let reason = guard.lost_reason();
-    assert!(
-        matches!(reason, Some(LostReason::Removed | LostReason::Stolen)),
-        "{reason:?}"
-    );
+    assert_matches!(reason, Some(LostReason::Removed | LostReason::Stolen));
     let next = done(waiter).await;
     assert!(next.fencing_token() > guard.fencing_token());
 }

@@ -1,5 +1,6 @@
 //! The basic behaviour of every exclusive lock.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -149,7 +150,7 @@ pub async fn without_renewal_a_guard_expires(b: Backend) {
     timeout(DEADLINE, guard.lost().cancelled()).await.unwrap();
     assert!(guard.is_lost());
     let reason = guard.lost_reason();
-    assert!(matches!(reason, Some(LostReason::Expired)), "{reason:?}");
+    assert_matches!(reason, Some(LostReason::Expired));
     assert!(
         matches!(guard.renew().await, Err(Error::Lost(_))),
         "P5: a lost guard must not be renewed"
@@ -305,9 +306,9 @@ pub async fn close_ends_guards_and_waiters_and_refuses_new_calls(b: Backend) {
     eventually("the guard is lost", || guard.is_lost()).await;
     assert!(matches!(guard.lost_reason(), Some(LostReason::Closed)));
     let end = timeout(DEADLINE, waiter).await.unwrap().unwrap();
-    assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
+    assert_matches!(end, Err(Error::Closed { .. }));
     let late = b.lock(&b.one, &unique_key()).try_lock().await;
-    assert!(matches!(late, Err(Error::Closed { .. })), "{late:?}");
+    assert_matches!(late, Err(Error::Closed { .. }));
 }
 
 pub async fn bad_options_are_refused(b: Backend) {
@@ -322,7 +323,7 @@ pub async fn bad_options_are_refused(b: Backend) {
             .lock()
             .await
             .expect_err("invalid options should be rejected");
-        assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
+        assert_matches!(error, Error::Invalid { .. });
     }
     assert_eq!(lock.holder().await.unwrap(), None);
 }

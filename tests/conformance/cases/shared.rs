@@ -1,5 +1,6 @@
 //! The basic behaviour of read-write locks and semaphores.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -144,7 +145,7 @@ pub async fn a_downgraded_writer_lets_readers_in_and_no_writer(b: Backend) {
     guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
     let refused = reader.downgrade().await;
-    assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
+    assert_matches!(refused, Err(Error::Invalid { .. }));
     drop(reader);
     drop(acquire(&b.one.writer(&key)).await);
 }
@@ -338,7 +339,7 @@ pub async fn a_different_lock_kind_on_the_same_key_is_refused(b: Backend) {
             let error = end
                 .expect("the acquire should fail instead of waiting")
                 .expect_err("a lock of another kind should be refused");
-            assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+            assert_matches!(error, Error::Refused { .. });
         }
         guard.unlock().await.unwrap();
     }
@@ -418,7 +419,7 @@ pub async fn shared_locks_are_refused_with_a_reason(b: Backend) {
             .try_lock()
             .await
             .expect_err("a quorum should reject shared locks");
-        assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
+        assert_matches!(error, Error::Invalid { .. });
         assert!(error.to_string().contains("quorum"), "{error}");
     }
 }

@@ -1,5 +1,6 @@
 //! `Lock::watch` reports changes of the holder.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
@@ -140,7 +141,7 @@ pub async fn a_slow_or_cancelled_watch_gets_the_latest_holders(b: Backend) {
 pub async fn close_and_bad_options_end_a_watch(b: Backend) {
     let lock = b.lock(&b.one, &unique_key());
     let invalid = lock.clone().ttl(Duration::ZERO).watch().changed().await;
-    assert!(matches!(invalid, Err(Error::Invalid { .. })), "{invalid:?}");
+    assert_matches!(invalid, Err(Error::Invalid { .. }));
 
     let mut watch = lock.watch();
     until_owner(&mut watch, None).await;
@@ -151,7 +152,7 @@ pub async fn close_and_bad_options_end_a_watch(b: Backend) {
             watch.changed(),
         )
         .await;
-        assert!(matches!(outcome, Err(Error::Closed { .. })), "{outcome:?}");
+        assert_matches!(outcome, Err(Error::Closed { .. }));
     };
     let ((), close) = tokio::join!(biased; closed(&mut watch), b.one.close(DEADLINE));
     close.unwrap();

@@ -1,6 +1,7 @@
 //! Fault injection in the in-memory store. The clock is paused, so timeouts are exact and take no
 //! real time.
 
+use std::assert_matches;
 use std::error::Error as _;
 use std::future::pending;
 use std::sync::OnceLock;
@@ -166,7 +167,7 @@ async fn run_does_not_wait_for_the_release_of_a_lease_lost_in_an_outage() {
     });
     let outcome = done("`run` returns", outcome).await;
     let late = Instant::now().duration_since(*at.get().expect("the routine should have started"));
-    assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::Lost(_)));
     assert!(
         late < SECOND / 10,
         "`run` should return at the deadline, but was {late:?} late"
@@ -211,10 +212,7 @@ async fn a_release_during_an_outage_fails_and_is_retried_in_the_background() {
     let held = lock.lock().await.unwrap();
     store.set_available(false);
     let released = held.unlock().await;
-    assert!(
-        matches!(released, Err(Error::Unavailable { .. })),
-        "{released:?}"
-    );
+    assert_matches!(released, Err(Error::Unavailable { .. }));
     store.set_available(true);
     let began = Instant::now();
     until_free(&other).await;
@@ -343,5 +341,5 @@ async fn a_blocking_close_reports_a_release_that_is_not_answered_in_time() {
     let twin = redlease::blocking::Locker::from(locker.clone());
     let close = std::thread::spawn(move || twin.close(Duration::from_millis(50)));
     let end = close.join().unwrap();
-    assert!(matches!(end, Err(Error::Unavailable { .. })), "{end:?}");
+    assert_matches!(end, Err(Error::Unavailable { .. }));
 }

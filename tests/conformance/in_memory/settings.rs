@@ -1,6 +1,7 @@
 //! Each setting of a `Builder` reaches the code that needs it. The clock is paused, so a test can tell
 //! from the length of a wait which setting has ended it.
 
+use std::assert_matches;
 use std::fmt::Debug;
 
 use redlease::{Builder, InMemory, LostReason};
@@ -33,10 +34,7 @@ async fn takes<T>(expected: Duration, what: &str, future: impl Future<Output = T
 
 #[track_caller]
 fn assert_unavailable<T: Debug>(outcome: Result<T, Error>) {
-    assert!(
-        matches!(outcome, Err(Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(Error::Unavailable { .. }));
 }
 
 /// The ways to get a guard, each of which reads the locker's defaults in its own place.
@@ -148,7 +146,7 @@ async fn a_waiter_gives_up_after_wait_limit() {
     let _guard = observer(&store).lock().await.unwrap();
     for lock in [locker.mutex(KEY), locker.all([KEY, "other"])] {
         let outcome = takes(WAIT_LIMIT, "the wait", lock.lock()).await;
-        assert!(matches!(outcome, Err(Error::Taken { .. })), "{outcome:?}");
+        assert_matches!(outcome, Err(Error::Taken { .. }));
     }
 }
 

@@ -1,5 +1,7 @@
 //! `wait_limit` to the millisecond, with a paused clock, and during outages.
 
+use std::assert_matches;
+
 use futures_util::FutureExt;
 use redlease::{InMemory, blocking};
 use tokio::time::Instant;
@@ -37,7 +39,7 @@ async fn a_wait_limit_of_a_day_ends_on_time() {
 async fn assert_taken_after(lock: &Lock, limit: Duration) {
     let began = Instant::now();
     let error = lock.lock().await.unwrap_err();
-    assert!(matches!(error, Error::Taken { .. }), "{error:?}");
+    assert_matches!(error, Error::Taken { .. });
     let late = began
         .elapsed()
         .checked_sub(limit)
@@ -70,7 +72,7 @@ async fn p13_an_outage_is_never_reported_as_taken() {
             let lock = lock.wait_limit(limit);
             let (first, second) = tokio::join!(lock.lock(), lock.run(async |_| ()));
             for error in [first.unwrap_err(), second.unwrap_err()] {
-                assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+                assert_matches!(error, Error::Unavailable { .. });
             }
         }
     }
@@ -86,7 +88,7 @@ async fn p13_a_zero_wait_limit_behind_an_unanswered_call_returns_unavailable() {
     let mut unanswered = Box::pin(lock.lock());
     assert!((&mut unanswered).now_or_never().is_none());
     let error = lock.lock().await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     server.thaw();
 }
 

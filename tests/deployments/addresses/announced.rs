@@ -1,6 +1,7 @@
 //! Servers that are unreachable at the address that Cluster or Sentinel announces, and
 //! `address_map`.
 
+use std::assert_matches;
 use std::error::Error as _;
 
 use redlease::{Error, Locker, blocking};
@@ -30,7 +31,7 @@ async fn an_unreachable_address_is_reported_with_the_server_that_announced_it() 
     let error = Locker::cluster([server.url()])
         .await
         .expect_err("connecting to an unreachable announced address should fail");
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     let by = format!("127.0.0.1:{}", server.port);
     let text = error.to_string();
     let expected = format!("127.0.0.1:{NOWHERE} (announced by {by})");
@@ -88,7 +89,7 @@ async fn a_panic_of_the_address_map_is_an_error() {
         .cluster([server.url()])
         .await
         .expect_err("connecting should fail when the address map panics");
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     let source = error
         .source()
         .expect("the error should have a source")

@@ -1,5 +1,6 @@
 //! Redis Cluster with nodes that crash, hang or are resharded under load.
 
+use std::assert_matches;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -526,7 +527,7 @@ async fn an_unassigned_slot_is_unavailable_until_it_is_assigned() {
     let error = in_time("try_lock returns", impatient.try_lock())
         .await
         .unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     let waiter = tokio::spawn(async move { lock.lock().await });
     cluster.nodes[0].command::<()>(&["CLUSTER", "ADDSLOTS", &words]);
     drop(
@@ -556,8 +557,5 @@ async fn p13_a_key_pending_on_a_silent_master_is_unavailable_rather_than_taken()
     let mut other_call = Box::pin(last.lock());
     poll_pending(&mut other_call);
     let outcome = both.try_lock_for(Duration::ZERO).await;
-    assert!(
-        matches!(outcome, Err(Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(Error::Unavailable { .. }));
 }

@@ -6,6 +6,7 @@ mod new_addresses;
 mod replaced;
 mod states;
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use redlease::{Error, LockGuard, Locker};
@@ -126,7 +127,7 @@ async fn an_unreachable_seed_is_skipped() {
 async fn a_standalone_server_is_refused_with_a_hint_to_use_connect() {
     let server = Server::start();
     let error = Locker::cluster([server.url()]).await.unwrap_err();
-    assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+    assert_matches!(error, Error::Refused { .. });
     assert!(source_of(&error).contains("`Locker::connect`"), "{error:?}");
 }
 
@@ -140,7 +141,7 @@ async fn unsupported_cluster_urls_are_invalid() {
         Locker::cluster(["nonsense"]).await,
     ];
     for problem in problems {
-        assert!(matches!(problem, Err(Error::Invalid { .. })), "{problem:?}");
+        assert_matches!(problem, Err(Error::Invalid { .. }));
     }
 }
 
@@ -153,7 +154,7 @@ async fn connecting_without_a_reachable_seed_is_unavailable() {
     let error = in_time("connecting fails", Locker::cluster([url]))
         .await
         .unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
 }
 
 /// The requests and the notification of a handover all stay on the node that owns the key.

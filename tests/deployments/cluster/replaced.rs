@@ -1,6 +1,7 @@
 //! A cluster's seed URL starts to point at another cluster, or its masters' addresses are reused by
 //! other servers.
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -141,7 +142,7 @@ async fn p1_an_unrelated_server_at_a_masters_address_gets_no_request() {
         connected.reuse(0, stranger);
         let lock = connected.locker.mutex("k");
         let tried = lock.try_lock_for(Duration::from_secs(1)).await;
-        assert!(matches!(tried, Err(Error::Unavailable { .. })), "{tried:?}");
+        assert_matches!(tried, Err(Error::Unavailable { .. }));
         connected.name.redirect_to(new.nodes[0].port);
         connected.name.pass();
         connected.assert_excluded_in(0).await;
@@ -159,7 +160,7 @@ async fn a_cluster_is_kept_while_most_masters_reply_even_if_the_seed_moves() {
         connected.move_name(seed);
         connected.addresses[2].refuse();
         let tried = lock(2).try_lock_for(Duration::from_millis(500)).await;
-        assert!(matches!(tried, Err(Error::Unavailable { .. })), "{tried:?}");
+        assert_matches!(tried, Err(Error::Unavailable { .. }));
         connected.addresses[2].pass();
         let guard = lock(2).lock().await.unwrap();
         assert!(cluster.nodes[2].exists(guard.key()));
@@ -200,7 +201,7 @@ async fn a_recovered_master_is_found_again_although_the_seed_is_stale() {
     let held = lock(0).lock().await.unwrap();
     connected.addresses[1].refuse();
     let tried = lock(1).try_lock_for(Duration::from_secs(1)).await;
-    assert!(matches!(tried, Err(Error::Unavailable { .. })), "{tried:?}");
+    assert_matches!(tried, Err(Error::Unavailable { .. }));
     connected.addresses[1].pass();
     let _guard = lock(1).lock().await.unwrap();
     held.unlock().await.unwrap();

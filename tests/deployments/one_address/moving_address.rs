@@ -1,6 +1,7 @@
 //! A master behind an address that moves to the new master in a failover, such as a Kubernetes
 //! Service. Existing connections to the old master stay open.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -183,7 +184,7 @@ async fn p13_a_replica_reports_holders_only_while_its_master_link_is_up() {
         reader.list("").await.unwrap_err(),
     ];
     for error in errors {
-        assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+        assert_matches!(error, Error::Unavailable { .. });
     }
 }
 
@@ -201,7 +202,7 @@ async fn connecting_does_not_stall_behind_a_sidecar_that_hangs_up_while_it_start
     let error = within(DEADLINE / 2, "connecting fails", connect)
         .await
         .unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
 
     let builder = builder.outage_limit(2 * DEADLINE);
     let lock = builder.connect_lazily(sidecar.url()).unwrap().mutex("k");

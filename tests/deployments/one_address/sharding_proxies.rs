@@ -1,6 +1,7 @@
 //! A proxy that shards keys across several servers, and runs each script on the server that owns
 //! its first key.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -140,14 +141,14 @@ async fn a_commit_accepts_only_keys_on_the_shard_of_its_lock() {
     let guard = locker.mutex("k").ttl(TTL).lock().await.unwrap();
     guard.commit::<()>(&set("{k}:state")).await.unwrap();
     let refused = guard.commit::<()>(&set("state")).await.unwrap_err();
-    assert!(matches!(refused, Error::Invalid { .. }), "{refused:?}");
+    assert_matches!(refused, Error::Invalid { .. });
     assert!(refused.to_string().contains("hash tag"), "{refused}");
 
     let proxy = Twemproxy::in_front_of(&ports);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let guard = locker.mutex("l").ttl(TTL).lock().await.unwrap();
     let refused = guard.commit::<()>(&set("{l}:state")).await.unwrap_err();
-    assert!(matches!(refused, Error::Invalid { .. }), "{refused:?}");
+    assert_matches!(refused, Error::Invalid { .. });
     assert!(refused.to_string().contains("proxy"), "{refused}");
 }
 

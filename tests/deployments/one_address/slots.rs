@@ -1,6 +1,7 @@
 //! A single-server locker connected to a server that enforces hash slots: the only master of a
 //! cluster, or a sharded service with a single endpoint.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -167,7 +168,7 @@ async fn crossslot_errors_with_other_wording_are_recognized() {
     let keys: Vec<_> = (0..10).map(|_| unique_key()).collect();
     assert_multi_key_lock_works(&server, &locker, &keys).await;
     let refused = locker.mutex("a{b}c").try_lock().await;
-    assert!(matches!(refused, Err(Error::Refused { .. })), "{refused:?}");
+    assert_matches!(refused, Err(Error::Refused { .. }));
 }
 
 /// Rejects a script that declares keys in different slots.
@@ -204,7 +205,7 @@ async fn a_commit_never_writes_to_the_wrong_shard_behind_a_single_endpoint() {
         for lock in [locker.mutex("k"), locker.writer("k")] {
             let guard = lock.lock().await.unwrap();
             let refused = guard.commit::<()>(&set("state")).await.expect_err(&url);
-            assert!(matches!(refused, Error::Invalid { .. }), "{refused:?}");
+            assert_matches!(refused, Error::Invalid { .. });
             assert!(refused.to_string().contains("hash tag"), "{refused}");
             assert_eq!(servers.with_key("state"), 0);
             guard.commit::<()>(&set("{k}:state")).await.unwrap();

@@ -1,5 +1,6 @@
 //! Releases that one server of a quorum has missed.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -50,7 +51,7 @@ async fn p9_a_server_that_returns_after_the_majority_gets_all_releases_and_close
     })
     .await;
     let early = locker.close(Duration::from_secs(1)).await;
-    assert!(matches!(early, Err(Error::Unavailable { .. })), "{early:?}");
+    assert_matches!(early, Err(Error::Unavailable { .. }));
 
     links[2].pass();
     locker.close(DEADLINE).await.unwrap();
@@ -76,7 +77,7 @@ async fn p9_a_server_that_refuses_releases_for_a_while_gets_them_afterwards() {
     }
     guard.unlock().await.unwrap();
     let early = locker.close(Duration::from_millis(500)).await;
-    assert!(matches!(early, Err(Error::Unavailable { .. })), "{early:?}");
+    assert_matches!(early, Err(Error::Unavailable { .. }));
     for command in commands {
         links[2].unblock_command(command);
     }

@@ -1,6 +1,7 @@
 //! The wait queue of a quorum, which is kept on one of its servers. Each process is simulated by a
 //! separate locker.
 
+use std::assert_matches;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use redlease::{Error, Lock, LockGuard, Locker};
@@ -246,10 +247,7 @@ async fn p13_waiters_fail_with_unavailable_without_a_majority() {
         let outcome = outcome
             .expect("the waiter should fail instead of waiting forever")
             .unwrap();
-        assert!(
-            matches!(outcome, Err(Error::Unavailable { .. })),
-            "{outcome:?}"
-        );
+        assert_matches!(outcome, Err(Error::Unavailable { .. }));
     }
 }
 

@@ -1,5 +1,6 @@
 //! Unlocking a lock that only has a bare majority, after one of its servers has failed.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use redlease::{Error, Lock, LockGuard, Locker};
@@ -60,7 +61,7 @@ async fn unlock_fails_if_the_other_server_has_lost_the_key() {
     // Unlike a deleted key, this one cannot be repaired.
     let () = servers.0[0].command(&["SET", lock.key(), "a rival"]);
     let unlocked = guard.unlock().await;
-    assert!(matches!(unlocked, Err(Error::Lost(_))), "{unlocked:?}");
+    assert_matches!(unlocked, Err(Error::Lost(_)));
 }
 
 #[tokio::test]
@@ -75,5 +76,5 @@ async fn unlock_fails_if_the_lease_has_expired() {
     servers.0[2].kill();
     eventually("the lease expires", || guard.is_lost()).await;
     let unlocked = guard.unlock().await;
-    assert!(matches!(unlocked, Err(Error::Lost(_))), "{unlocked:?}");
+    assert_matches!(unlocked, Err(Error::Lost(_)));
 }

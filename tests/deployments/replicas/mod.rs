@@ -6,6 +6,7 @@ mod leases;
 mod shortfall;
 mod unconfirmed_grants;
 
+use std::assert_matches;
 use std::error::Error as _;
 use std::fmt::Debug;
 use std::time::Duration;
@@ -66,7 +67,7 @@ fn impatient(lock: Lock) -> Lock {
 #[track_caller]
 fn assert_unconfirmed<T: Debug>(outcome: Result<T, Error>) {
     let error = outcome.expect_err("the call should fail, because no replica has confirmed it");
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
 }
 
 #[tokio::test]
@@ -88,7 +89,7 @@ async fn a_quorum_is_invalid_and_memory_ignores_the_option() {
     let servers = [Server::start(), Server::start(), Server::start()];
     let error = builder().quorum(servers.iter().map(Server::url)).await;
     let error = error.unwrap_err();
-    assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
+    assert_matches!(error, Error::Invalid { .. });
     assert!(error.to_string().contains("wait_for_replicas"), "{error}");
 
     let locker = builder().in_memory().unwrap();
@@ -136,7 +137,7 @@ async fn p13_an_unknown_error_from_wait_makes_connecting_fail_with_unavailable()
     let proxy = Proxy::in_front_of(server.port);
     proxy.answer("WAIT", "ERR upstream failure");
     let error = builder().connect(proxy.url()).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
 }
 
 #[tokio::test]

@@ -1,5 +1,7 @@
 //! Settings and servers that `restart_grace` rejects.
 
+use std::assert_matches;
+
 use testkit::*;
 
 use super::*;
@@ -104,10 +106,7 @@ async fn p13_a_disconnect_on_info_after_an_earlier_success_is_unavailable() {
         // Repeat until several new connections have been closed.
         while proxy.accepted() < before + 4 {
             let outcome = lock.holder().await;
-            assert!(
-                matches!(outcome, Err(Error::Unavailable { .. })),
-                "{outcome:?}"
-            );
+            assert_matches!(outcome, Err(Error::Unavailable { .. }));
         }
     };
     within(

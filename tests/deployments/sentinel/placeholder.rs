@@ -1,5 +1,6 @@
 //! Sentinels that monitor `0.0.0.0`, either as an operator's placeholder or in a local setup.
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -113,10 +114,7 @@ async fn p1_a_placeholder_does_not_send_a_locker_back_to_a_replaced_master() {
     eventually("a round starts", || links[0].accepted() > connections).await;
     let lock = locker.mutex(unique_key());
     let outcome = lock.try_lock_for(Duration::from_secs(1)).await;
-    assert!(
-        matches!(outcome, Err(Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(Error::Unavailable { .. }));
     links[0].unblock_command("SENTINEL");
     assert!(locks_on(&locker, &new).await);
 }

@@ -1,5 +1,6 @@
 //! Several sentinels behind one address, such as a Kubernetes Service.
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::slice;
 use std::time::{Duration, Instant};
@@ -135,10 +136,7 @@ async fn p1_the_old_master_is_not_used_while_rounds_only_reach_a_lagging_sentine
     eventually("the locker hears the news", || address.accepted() > before).await;
 
     let outcome = locker.mutex("k").try_lock_for(4 * SECOND).await;
-    assert!(
-        matches!(outcome, Err(Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(Error::Unavailable { .. }));
     let rounds = address.accepted() - before;
     assert!(
         rounds < 300,
@@ -162,10 +160,7 @@ async fn p1_a_sentinel_that_never_catches_up_does_not_make_the_old_master_the_fa
     address.redirect_to(stale.port);
     new.kill();
     let outcome = locker.mutex("k").try_lock_for(8 * SECOND).await;
-    assert!(
-        matches!(outcome, Err(Error::Unavailable { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Err(Error::Unavailable { .. }));
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! `client_certificate_from`, which fetches the client certificate for each new connection.
 
+use std::assert_matches;
 use std::error::Error as _;
 use std::io;
 use std::sync::Arc;
@@ -89,7 +90,7 @@ async fn p13_rotating_the_client_certificate_loses_no_lock() {
     trust_clients_of(&server, &second);
     let error = locker.mutex(unique_key()).lock().await;
     let error = error.expect_err("the server should reject the old client certificate");
-    assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+    assert_matches!(error, Error::Refused { .. });
 
     let renewed = second.client();
     files.hold(&renewed, &renewed);
@@ -122,7 +123,7 @@ async fn p13_a_certificate_that_cannot_be_used_yet_is_an_outage() {
     let error = connect()
         .await
         .expect_err("connecting should fail with a key that does not match the certificate");
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     let source = error
         .source()
         .expect("the error should have a source")
@@ -135,7 +136,7 @@ async fn p13_a_certificate_that_cannot_be_used_yet_is_an_outage() {
     let error = connect()
         .await
         .expect_err("connecting should fail while the certificate file is missing");
-    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unavailable { .. });
     let source = error
         .source()
         .and_then(|why| why.downcast_ref::<io::Error>());

@@ -1,5 +1,6 @@
 //! Opening TLS connections: trust stores, server names and session resumption.
 
+use std::assert_matches;
 use std::error::Error as _;
 use std::fs;
 use std::path::Path;
@@ -140,13 +141,13 @@ async fn certificate_name_applies_to_servers_reached_by_ip_address() {
         .cluster([by_name])
         .await
         .expect_err("a host name that is not in the certificate should be refused");
-    assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+    assert_matches!(error, Error::Refused { .. });
     for name in ["", "127.0.0.1", "no name"] {
         let builder = trusting(&authority).certificate_name(name);
         let error = builder
             .cluster_lazily(&urls)
             .expect_err("a certificate_name that is not a host name should be rejected");
-        assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
+        assert_matches!(error, Error::Invalid { .. });
     }
 }
 
@@ -160,7 +161,7 @@ async fn a_ca_certificate_used_by_a_server_is_refused_with_a_fix() {
     };
     let error = trusting(&authority).connect(server.tls_url()).await;
     let error = error.expect_err("a CA certificate should be refused as a server's certificate");
-    assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+    assert_matches!(error, Error::Refused { .. });
     let source = error
         .source()
         .expect("the error should have a source")
@@ -217,7 +218,7 @@ async fn child() {
             let locker = builder.connect_lazily(url).unwrap();
             let error = locker.mutex(unique_key()).lock().await;
             let error = error.expect_err("an untrusted server certificate should be refused");
-            assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+            assert_matches!(error, Error::Refused { .. });
             let system = std::env::var("SSL_CERT_FILE").unwrap();
             fs::copy(root, system).unwrap();
             let until = Instant::now() + DEADLINE;

@@ -8,6 +8,7 @@ mod deployments;
 mod pem_files;
 mod recreated_ca;
 
+use std::assert_matches;
 use std::error::Error as _;
 use std::time::{Duration, Instant};
 
@@ -342,7 +343,7 @@ async fn a_user_supplied_client_keeps_its_certificates() {
     let error = named.connect_client(own.clone()).await;
     let error = error
         .expect_err("certificate_name should be rejected for a client with its own certificates");
-    assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
+    assert_matches!(error, Error::Invalid { .. });
     let builder = with_client(trusting(&authority), &identity);
     for locker in [
         lenient_builder().connect_client(own).await,
@@ -475,7 +476,7 @@ async fn certificates_without_tls_are_invalid() {
     for url in [server.url(), socket] {
         let error = trusting(&authority).connect(&url).await;
         let error = error.expect_err("certificates should be rejected for a URL without TLS");
-        assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
+        assert_matches!(error, Error::Invalid { .. });
         assert!(error.to_string().contains("rediss://"), "{error}");
     }
 }
@@ -498,7 +499,7 @@ fn certificates_require_tls_on_the_sentinels_or_the_master() {
     }
     let error = outcome("redis://127.0.0.1/", "mymaster")
         .expect_err("certificates should be rejected if neither URL uses TLS");
-    assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
+    assert_matches!(error, Error::Invalid { .. });
 }
 
 #[test]

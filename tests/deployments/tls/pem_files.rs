@@ -1,6 +1,7 @@
 //! PEM files as editors and shells save them: which forms are accepted, and how the others are
 //! reported.
 
+use std::assert_matches;
 use std::error::Error as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -104,7 +105,7 @@ async fn an_authority_that_is_commented_out_is_not_trusted() {
     let bundle = format!("{}# {}", other.root(), authority.root());
     let builder = lenient_builder().root_certificates(bundle);
     let error = builder.connect(server.tls_url()).await.unwrap_err();
-    assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+    assert_matches!(error, Error::Refused { .. });
 }
 
 #[test]
@@ -193,7 +194,7 @@ async fn a_version_1_server_certificate_is_refused_with_a_fix() {
     };
     let builder = lenient_builder().root_certificates(authority.root());
     let error = builder.connect(server.tls_url()).await.unwrap_err();
-    assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+    assert_matches!(error, Error::Refused { .. });
     let source = error
         .source()
         .expect("the error should have a source")
