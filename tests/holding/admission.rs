@@ -141,6 +141,7 @@ async fn close_immediately_fails_callers_waiting_for_admission() {
     let mut call = pin!(lock.lock());
     assert!((&mut call).now_or_never().is_none());
     assert!(locker.close(TTL).now_or_never().is_none());
-    let outcome = call.now_or_never();
-    assert_matches!(outcome, Some(Err(Error::Closed { .. })));
+    let closed_at = tokio::time::Instant::now();
+    assert_matches!(call.await, Err(Error::Closed { .. }));
+    assert_eq!(closed_at.elapsed(), Duration::ZERO);
 }

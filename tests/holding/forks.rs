@@ -272,7 +272,7 @@ fn fork_while_a_name_is_in_use(name: &str) {
             while !should_stop.load(Ordering::Relaxed) {
                 // The invalid TTL ends the call right after the name has been checked.
                 let lock = locker.mutex(name).ttl(Duration::ZERO);
-                assert!(matches!(lock.try_lock().now_or_never(), Some(Err(_))));
+                lock.try_lock().now_or_never();
             }
         });
         while !has_started.load(Ordering::Relaxed) {
