@@ -9,17 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use redis::InfoDict;
 use tokio::time::Instant;
 
 use crate::backend::BackendFuture;
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_rejection;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::pool::endpoint::Endpoint;
 use crate::error::Fault;
-
-const RUN_ID_LENGTH: usize = 40;
 
 /// The error for a quorum member that turns out to be the same server as another member.
 #[derive(Debug, thiserror::Error)]
@@ -73,9 +69,13 @@ impl Admitted {
 }
 
 impl Endpoint for MemberEndpoint {
-    fn admit<'a>(&'a self, connection: &'a Connection, deadline: Instant) -> BackendFuture<'a, ()> {
+    fn admit<'a>(
+        &'a self,
+        connection: &'a Connection,
+        _deadline: Instant,
+    ) -> BackendFuture<'a, ()> {
         Box::pin(async move {
-            let Some(run_id) = run_id(connection, deadline).await? else {
+            let Some(run_id) = connection.info.run_id.clone() else {
                 return Ok(());
             };
             let mut connections = self.connections.lock();
@@ -98,21 +98,4 @@ impl Endpoint for MemberEndpoint {
     fn take_process_change(&self) -> bool {
         self.has_new_process.swap(false, Ordering::Relaxed)
     }
-}
-
-/// Fetches the random ID that the server generated at startup, or `None` if it does not report one.
-async fn run_id(connection: &Connection, deadline: Instant) -> Result<Option<String>, Fault> {
-    // A RESP2 server may be a proxy that closes the connection on an unknown command.
-    if !connection.speaks_resp3 {
-        return Ok(None);
-    }
-    let command = redis::cmd("INFO").arg("server").take();
-    let reply = match connection.request(&command, deadline).await {
-        Err(fault) if is_rejection(&fault) => return Ok(None),
-        reply => reply?,
-    };
-    let info: Option<InfoDict> = redis::from_redis_value(reply).ok();
-    let run_id: Option<String> = info.and_then(|info| info.get("run_id"));
-    // Ignore placeholder IDs, which would make different servers look the same.
-    Ok(run_id.filter(|id| id.len() == RUN_ID_LENGTH && id.bytes().any(|digit| digit != b'0')))
 }

@@ -16,11 +16,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redis::InfoDict;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{is_forbidden, is_protocol_mismatch};
+use crate::backend::redis::connection::info::ServerInfo;
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::types::options::margin;
@@ -52,8 +52,11 @@ impl RestartGrace {
         connection: &Connection,
         deadline: Instant,
     ) -> Result<Instant, Fault> {
-        let info = self.fetch_server_info(connection, deadline).await?;
-        let Some(uptime) = info.get("uptime_in_seconds") else {
+        let info = match connection.info.uptime {
+            Some(_) => &connection.info,
+            None => &self.require_info(connection, deadline).await?,
+        };
+        let Some(uptime) = info.uptime else {
             let text =
                 "restart_grace needs uptime_in_seconds, but the server's INFO does not report it";
             return Err(connection.refusal(text.to_owned()));
@@ -63,16 +66,17 @@ impl RestartGrace {
         // Count from the reply, because the server read its clock at some point before that.
         let end = Instant::now() + remaining;
         if !remaining.is_zero() {
-            self.report(connection.server(), info.get("run_id"), remaining);
+            self.report(connection.server(), info.run_id.clone(), remaining);
         }
         Ok(end)
     }
 
-    async fn fetch_server_info(
+    /// Sends `INFO` even over RESP2, and explains a refusal.
+    async fn require_info(
         &self,
         connection: &Connection,
         deadline: Instant,
-    ) -> Result<InfoDict, Fault> {
+    ) -> Result<ServerInfo, Fault> {
         // Some proxies close the connection on an unknown command. That looks the same as a server
         // that crashed, or a proxy whose server is down. In those cases, however, either we have
         // read an uptime before or this ping fails too.
@@ -83,9 +87,7 @@ impl RestartGrace {
         }
         let refuse =
             |why: &str| Err(connection.refusal(format!("restart_grace needs INFO, {why}")));
-        let command = redis::cmd("INFO").arg("server").take();
-        match connection.request(&command, deadline).await {
-            Ok(reply) => Ok(redis::from_redis_value(reply).unwrap_or_else(|_| InfoDict::new(""))),
+        match connection.require_info(deadline).await {
             Err(fault) if is_forbidden(&fault) => refuse(&format!(
                 "but the server does not support it or does not allow this user to run it: {}",
                 fault.cause
@@ -93,7 +95,7 @@ impl RestartGrace {
             Err(fault) if may_lack_info && is_protocol_mismatch(&fault) => {
                 refuse("but sending it closed the connection, which happens with some proxies")
             }
-            Err(fault) => Err(fault),
+            outcome => outcome,
         }
     }
 

@@ -44,7 +44,8 @@ struct GrantChannel {
 }
 
 impl Connector {
-    /// Enables notifications for key changes and grants, in a single round trip if possible.
+    /// Reads the server's `INFO` and enables notifications for key changes and grants, in a single
+    /// round trip if possible.
     ///
     /// If this returns [`SubscribeOutcome::Dropped`], the connection is unusable, and later
     /// connections will not subscribe.
@@ -54,9 +55,10 @@ impl Connector {
         when: Publish,
         deadline: Instant,
     ) -> Result<SubscribeOutcome, Fault> {
+        let info = connection.fetch_info(deadline);
         let tracking = self.track(connection, deadline);
         let subscribing = self.subscribe(connection, when, deadline);
-        let (has_tracking, grants) = tokio::join!(tracking, subscribing);
+        let (info, has_tracking, grants) = tokio::join!(biased; info, tracking, subscribing);
         let grants = grants?;
         if grants.subscription == SubscribeOutcome::Dropped {
             self.drops_pushes.store(true, Ordering::Relaxed);
@@ -64,6 +66,7 @@ impl Connector {
             self.push_warnings.warn(&self.server, MissingPush::All, why);
             return Ok(SubscribeOutcome::Dropped);
         }
+        connection.set_info(info?);
         connection.has_tracking = has_tracking? && !self.drops_pushes.load(Ordering::Relaxed);
         connection.receives_grants = grants.subscription == SubscribeOutcome::Confirmed;
         connection.channel = grants.name;

@@ -92,10 +92,7 @@ impl Server {
     ) -> Result<Option<Reply>, Fault> {
         let claim = &request.claims[0];
         self.ensure_may_send(Script::SharedHeartbeats, &connection)?;
-        let data_age = match claim.kind {
-            Kind::Reader => Some(connection.data_age(deadline).await?),
-            _ => None,
-        };
+        let data_age = (claim.kind == Kind::Reader).then(|| connection.data_age());
         let router = self.router.clone();
         let sender = GroupSender {
             scripts: Arc::clone(&self.scripts),

@@ -5,19 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use redis::{InfoDict, Value};
+use redis::Value;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::is_rejection;
+use crate::backend::redis::connection::info::ACTIVE_REPLICA;
 use crate::backend::redis::pool::endpoint::Endpoint;
 use crate::backend::redis::server::Server;
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::types::options::CLOCK_TOLERANCE;
-
-/// The role of a KeyDB server that replicates another server while it accepts writes itself.
-const ACTIVE_REPLICA: &str = "active-replica";
 
 /// The risks to locks on a server, as far as the user has permission to see them.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -38,12 +36,6 @@ impl Risks {
         if !connection.speaks_resp3 {
             return Self::default();
         }
-        let info = async |section: &str| {
-            let command = redis::cmd("INFO").arg(section).take();
-            let reply = connection.send(&command, deadline).await;
-            let info = redis::from_redis_value(reply.unwrap_or(Value::Nil));
-            info.unwrap_or_else(|_| InfoDict::new(""))
-        };
         let clock = async {
             let sent = SystemTime::now();
             let reply = connection.send(&redis::cmd("TIME"), deadline).await.ok()?;
@@ -51,25 +43,10 @@ impl Risks {
             let there = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))?;
             clock_error(there, sent, SystemTime::now())
         };
-        let (memory, replication, clock) = tokio::join!(info("memory"), info("replication"), clock);
         Self {
-            clock,
-            ..Self::from_info(&memory, &replication)
-        }
-    }
-
-    fn from_info(memory: &InfoDict, replication: &InfoDict) -> Self {
-        let limit: Option<String> = memory.get("maxmemory");
-        let policy: Option<String> = memory.get("maxmemory_policy");
-        let role: Option<String> = replication.get("role");
-        let has_limit = limit.is_some_and(|limit| limit != "0");
-        Self {
-            eviction: policy.filter(|policy| has_limit && policy != "noeviction"),
-            is_writable_replica: match role.as_deref() {
-                Some("slave") => replication.get("slave_read_only") == Some(0),
-                role => role == Some(ACTIVE_REPLICA),
-            },
-            clock: None,
+            eviction: connection.info.eviction.clone(),
+            is_writable_replica: connection.info.is_writable_replica,
+            clock: clock.await,
         }
     }
 
@@ -175,40 +152,6 @@ impl Server {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn eviction_is_reported_only_with_a_memory_limit_and_an_eviction_policy() {
-        for (memory, policy) in [
-            ("maxmemory:0\r\nmaxmemory_policy:allkeys-lru\r\n", None),
-            ("maxmemory:100\r\nmaxmemory_policy:noeviction\r\n", None),
-            (
-                "maxmemory:100\r\nmaxmemory_policy:volatile-ttl\r\n",
-                Some("volatile-ttl"),
-            ),
-            (
-                "maxmemory:100\r\nmaxmemory_policy:allkeys-lfu\r\n",
-                Some("allkeys-lfu"),
-            ),
-            ("", None),
-        ] {
-            let risks = Risks::from_info(&InfoDict::new(memory), &InfoDict::new(""));
-            assert_eq!(risks.eviction.as_deref(), policy, "{memory}");
-            assert!(!risks.is_writable_replica);
-        }
-    }
-
-    #[test]
-    fn only_a_replica_that_is_not_read_only_is_reported_as_writable() {
-        for (replication, is_writable) in [
-            ("role:slave\r\nslave_read_only:0\r\n", true),
-            ("role:slave\r\nslave_read_only:1\r\n", false),
-            ("role:master\r\n", false),
-            ("", false),
-        ] {
-            let risks = Risks::from_info(&InfoDict::new(""), &InfoDict::new(replication));
-            assert_eq!(risks.is_writable_replica, is_writable, "{replication}");
-        }
-    }
 
     #[test]
     fn clock_skew_is_tolerated_up_to_a_minute_plus_the_round_trip() {
