@@ -168,3 +168,28 @@ fn the_blocking_api_waits_too_and_the_error_counts_the_replicas() {
         cause.contains("only 1 of 2 replicas")
     });
 }
+
+#[tokio::test]
+async fn connecting_does_not_wait_for_zero_replicas_which_kvrocks_rejects() {
+    let server = Server::start();
+    let proxy = Proxy::in_front_of(server.port);
+    proxy.set_filter(|words| {
+        let refusal = "ERR numreplicas should be a positive integer";
+        matches!(words, ["WAIT", "0", ..]).then(|| refusal.to_owned())
+    });
+    builder().connect(proxy.url()).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
+async fn a_server_that_rarely_ticks_still_reports_its_missing_replicas() {
+    let server = Server::with(&["--hz", "1"]);
+    let locker = builder().connect(server.url()).await.unwrap();
+    for number in 0..8 {
+        let lock = locker
+            .mutex(format!("k{number}"))
+            .outage_limit(Duration::ZERO);
+        let cause = lock.lock().await.unwrap_err().source().unwrap().to_string();
+        assert!(cause.contains("only 0 of 1 replicas"), "{cause}");
+    }
+}

@@ -321,17 +321,19 @@ impl Connector {
     /// Fails if a proxy fakes `WAIT` or hangs up on it. Every connection for locks is checked,
     /// because an address can lead to a different proxy or version each time.
     async fn check_wait(&self, connection: &Connection, deadline: Instant) -> Result<(), Fault> {
-        connection
-            .refuse_fake_wait(deadline)
-            .await
-            .map_err(|fault| {
-                // Once a connection has passed, a closed one is an ordinary outage (P13).
-                if !self.was_reached() && !connection.speaks_resp3 && is_protocol_mismatch(&fault) {
-                    let why = "sending it closed the connection, which happens with some proxies";
-                    return connection.missing_wait(why);
-                }
-                fault
-            })
+        let Err(fault) = connection.probe_wait(deadline).await else {
+            return Ok(());
+        };
+        // An error confirms nothing, and the connection can still release locks.
+        if fault.is_error_reply() && !connection.is_broken() {
+            return Ok(());
+        }
+        // Once a connection has passed, a closed one is an ordinary outage (P13).
+        if !self.was_reached() && !connection.speaks_resp3 && is_protocol_mismatch(&fault) {
+            let why = "sending it closed the connection, which happens with some proxies";
+            return Err(connection.missing_wait(why));
+        }
+        Err(fault)
     }
 
     /// Returns `true` if a connection has ever been opened.

@@ -77,7 +77,7 @@ impl Connections {
     /// Warns about different masters if one of the abandoned connections still replies. Otherwise,
     /// they may just have been closed while their runtimes were idle, blocked or shutting down.
     async fn warn_if_open(&self, abandoned: &[Arc<Connection>]) {
-        let pings = abandoned.iter().map(|old| Box::pin(old.ping_abandoned()));
+        let pings = abandoned.iter().map(|old| Box::pin(old.ping_unrecorded()));
         let any_reply = timeout(self.connector.options.command_timeout, select_ok(pings));
         if matches!(any_reply.await, Ok(Ok(_))) && self.different_masters_warning.allows(()) {
             report_different_masters(Arc::clone(abandoned[0].server()));

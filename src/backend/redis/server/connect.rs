@@ -63,9 +63,7 @@ impl Server {
         if self.sharding.get().is_some() {
             return refuse("a proxy spreads the keys over several servers");
         }
-        // Waiting for zero replicas returns immediately.
-        let wait = redis::cmd("WAIT").arg(0).arg(1).take();
-        let Err(fault) = connection.request(&wait, deadline).await else {
+        let Err(fault) = connection.probe_wait(deadline).await else {
             return Ok(());
         };
         if is_rejection(&fault) && fault.permanent {
