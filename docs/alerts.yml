@@ -92,3 +92,17 @@ groups:
           description: >-
             A quorum server or a sentinel keeps failing, so locks may not survive another failure. The server_failing
             event has the cause. Do not restart the other servers until this one has recovered.
+
+      - alert: RedleaseNoReplica
+        # A replica that is "gone" from a single server may have been removed on purpose. Remove the label's
+        # filter if your masters should always have one.
+        expr: increase(redlease_unreplicated_total{replicas="failing"}[4m]) > 0
+        # As above, this keeps a failover or a restart of under 3m silent.
+        for: 7m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} holds locks that no replica confirms"
+          description: >-
+            The replicas are down, loading or too distant, so a failover could give a lock two holders. The
+            no_replica event names the master.

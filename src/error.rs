@@ -726,11 +726,15 @@ impl Fault {
 
 /// The error for a write that too few replicas confirmed.
 #[derive(Debug, thiserror::Error)]
-#[error("only {confirmed} of {required} replicas confirmed within {timeout:?}")]
-pub(crate) struct TooFewReplicas {
-    pub(crate) confirmed: i64,
-    pub(crate) required: u32,
-    pub(crate) timeout: Duration,
+pub(crate) enum TooFewReplicas {
+    #[error("only {confirmed} of {required} replicas confirmed within {timeout:?}")]
+    Count {
+        confirmed: i64,
+        required: u32,
+        timeout: Duration,
+    },
+    #[error("no replica confirmed, and we could not verify that the server is still the master")]
+    NoWitness,
 }
 
 /// Returns `true` if the error is a reply from the server or a proxy.

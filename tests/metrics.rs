@@ -158,6 +158,20 @@ async fn miss_a_replica(server: &Server) {
     .await;
 }
 
+async fn remove_a_replica() {
+    const GONE: &str = "redlease_unreplicated_total{replicas=\"gone\"}";
+    let before = metric_value(GONE);
+    let set = testkit::Replicated::start(1);
+    let lock = connect(&set.servers[0]).await.mutex(unique_key());
+    set.servers[1].promote();
+    let is_counted = async {
+        while metric_value(GONE) == before {
+            lock.run(async |_| ()).await.unwrap();
+        }
+    };
+    within(DEADLINE, "continuing without it is counted", is_counted).await;
+}
+
 async fn hand_over(server: &Server, locker: &Locker) {
     const IN_PROCESS: &str = "redlease_handovers_total{through=\"process\"}";
     const BY_REDIS: &str = "redlease_handovers_total{through=\"redis\"}";
@@ -265,6 +279,7 @@ async fn each_metric_has_its_documented_type_and_label() {
     renew_and_lose(&server, &locker).await;
     hand_over(&server, &locker).await;
     miss_a_replica(&server).await;
+    remove_a_replica().await;
     let _quorum = unconnected_quorum();
     let text = PROMETHEUS.render();
     let rows = include_str!("../docs/observing.md").lines();

@@ -1,6 +1,17 @@
 //! Sends a request to several servers concurrently, and collects the replies.
 
+use std::future::ready;
+
 use futures_util::future::{BoxFuture, select_all};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+
+/// Returns `true` as soon as half of the answers are `true`.
+pub(in crate::backend) async fn half_agree(
+    answers: FuturesUnordered<impl Future<Output = bool>>,
+) -> bool {
+    let half = answers.len().div_ceil(2);
+    answers.filter(|yes| ready(*yes)).take(half).count().await == half
+}
 
 /// A set of in-flight requests, each tagged with the index of its server. Dropping it cancels them.
 ///

@@ -184,6 +184,9 @@ pub(crate) struct Grant {
     pub(crate) stamp: Moment,
     /// The minimum time for which the server keeps the key, measured from `stamp`.
     pub(crate) life: Duration,
+    /// Whether the grant only counts once replicas have confirmed it (P14). The client that wrote it
+    /// did not wait for them.
+    pub(crate) lacks_replicas: bool,
 }
 
 impl Grant {

@@ -174,7 +174,7 @@ impl Builder {
         Self(self.0.credentials(provider))
     }
 
-    /// Waits for replicas to confirm each lock, so that locks survive a failover.
+    /// Sets how many replicas must confirm each lock, so that locks survive a failover.
     ///
     /// See [`Builder::wait_for_replicas`](crate::Builder::wait_for_replicas) for details.
     ///

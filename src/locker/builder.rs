@@ -48,7 +48,7 @@ const MAX_RESTART_GRACE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// | [`flush_timeout`](Self::flush_timeout) | 1 s | how long dropping the last handle waits for pending releases |
 /// | [`fencing_counter_ttl`](Self::fencing_counter_ttl) | 1 h | how long Redis remembers a lock's latest fencing token |
 /// | [`restart_grace`](Self::restart_grace) | none | how long to wait before acquiring locks on a restarted server |
-/// | [`wait_for_replicas`](Self::wait_for_replicas) | 0 | how many replicas must confirm a lock before it is considered held |
+/// | [`wait_for_replicas`](Self::wait_for_replicas) | one if there is one, best effort | how many replicas must confirm a lock before it is considered held |
 /// | `root_certificates` | the system's | the certificate authorities to trust for [TLS](crate::guide::deployments#tls) |
 /// | `client_certificate`, `client_certificate_from` | none | the client certificate for mutual TLS |
 /// | `certificate_name` | the host | the name to expect in the TLS certificate when connecting to an IP address |
@@ -99,6 +99,7 @@ impl Default for Builder {
             address_map: None,
             resolver: Resolver::default(),
             counter_ttl: COUNTER_TTL,
+            replicas: None,
             options: Options::default(),
         };
         Self { settings }
@@ -289,11 +290,15 @@ impl Builder {
         self
     }
 
-    /// Waits for replicas to confirm each lock, so that locks survive a failover.
+    /// Sets how many replicas must confirm each lock, so that locks survive a failover.
     ///
-    /// With this setting, a lock is only considered acquired or renewed once `count` replicas of
-    /// its master have confirmed the write through `WAIT`. The default is 0, which does not wait
-    /// for any replicas. The setting has no effect on an in-memory locker.
+    /// By default, a locker waits for one replica if its master has one, and continues without it
+    /// while it can verify that the server is still the master. That prevents a second holder in
+    /// [most failovers](crate::guide::production#waiting-for-replicas), but is no guarantee.
+    ///
+    /// With a `count` above zero, a lock is only considered acquired or renewed once that many
+    /// replicas have confirmed the write through `WAIT`. Zero never waits for a replica. The setting
+    /// has no effect on an in-memory locker.
     ///
     /// If `count` equals the number of replicas of each master, no failover or partition can give a
     /// lock to two holders. See [promise P14](crate::guide::promises) for the assumptions behind
@@ -315,7 +320,7 @@ impl Builder {
     /// # When replicas do not confirm
     ///
     /// Replicas must confirm within a quarter of [`command_timeout`](Self::command_timeout), which
-    /// gives them 250 ms by default, and at most 1 s. As long as too few of them do, the master is
+    /// gives them 250 ms by default, and at most 1 s. As long as fewer than `count` do, the master is
     /// treated as unavailable:
     ///
     /// * An acquire is retried for up to [`outage_limit`](crate::Lock::outage_limit). It then fails
@@ -329,9 +334,9 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Connecting fails with [`Error::Refused`] if `WAIT` is not allowed by the user's ACL, the
+    /// With a `count` above zero, connecting fails with [`Error::Refused`] if `WAIT` is not allowed by the user's ACL, the
     /// server or a proxy, or if a proxy is found to fake its reply. Having too few replicas does
-    /// not make connecting fail. This setting cannot be used with a quorum, where connecting fails
+    /// not make connecting fail. Such a count cannot be used with a quorum, where connecting fails
     /// with [`Error::Invalid`].
     ///
     /// # Examples
@@ -345,7 +350,7 @@ impl Builder {
     /// # Ok(()) }
     /// ```
     pub fn wait_for_replicas(mut self, count: u32) -> Self {
-        self.settings.options.replicas = count;
+        self.settings.replicas = Some(count);
         self
     }
 

@@ -3,11 +3,11 @@
 -- KEYS the lock keys, then the weights key if the holder's weight is greater than 1, then (in a
 -- cluster) every key that the commands may touch
 -- ARGV[1] number of locks   ARGV[2] 1 in a cluster, else 0   ARGV[3] the holder's weight
--- ARGV[4] number of replicas that must confirm the commit
--- ARGV[5] onwards, in this order:
+-- ARGV[4] onwards, in this order:
 --   - the value for each lock
 --   - the number of words in the commands that name one of the locks' own keys, then those names
 --   - for each command, its number of words and then the words
+--   - 1 if replicas will be asked to confirm the commit, else 0
 -- Returns {RUN, the reply to each command}. If nothing was run, returns {STOLEN, n} or {REMOVED, n}
 -- for lock n, or one of {INVALID, n, error}, {FORBIDDEN, n}, {UNDECLARED_KEY, n, key} and {OWN_KEY,
 -- n, key} for command n.
@@ -19,7 +19,7 @@ local READS = ' EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME DUMP OBJECT MEMORY G
   .. ' HGET HMGET HGETALL HKEYS HVALS HLEN HEXISTS HSCAN '
 local locks, is_cluster = tonumber(ARGV[1]), ARGV[2] == '1'
 for n = 1, locks do
-  local value = ARGV[n + 4]
+  local value = ARGV[n + 3]
   local held = not lacks_weight(KEYS[locks + 1], value, ARGV[3]) and find(KEYS[n], value)
   if held ~= value then
 --#include writable
@@ -44,14 +44,14 @@ local is_declared = {}
 for _, key in ipairs(is_cluster and KEYS or {}) do
   is_declared[key] = true
 end
-local is_own, last_own = {}, locks + 5 + ARGV[locks + 5]
-for at = locks + 6, last_own do
+local is_own, last_own = {}, locks + 4 + ARGV[locks + 4]
+for at = locks + 5, last_own do
   is_own[ARGV[at]] = true
 end
 -- redis.pcall would only report an invalid command after the earlier ones had already run, so have
 -- the server validate all of them up front, as far as it can.
 local commands, at = {}, last_own + 1
-while ARGV[at] do
+while at < #ARGV do
   local last = at + ARGV[at]
   local command, n = {unpack(ARGV, at + 1, last)}, #commands + 1
   -- GETKEYS rejects a command without arguments, but such a command has no keys anyway.
@@ -82,7 +82,7 @@ end
 -- earlier attempt already ran them. Rewrite the lock's remaining TTL so that WAIT has a write to
 -- confirm (P14). If another client has removed the TTL, this write is skipped until a renewal
 -- restores it.
-if ARGV[4] ~= '0' then
+if ARGV[#ARGV] ~= '0' then
   local rest = redis.call('PTTL', KEYS[1])
   if rest == -2 or (rest > 0 and redis.call('PEXPIRE', KEYS[1], string.format('%.0f', rest)) == 0) then
     return {REMOVED, 1}

@@ -58,8 +58,6 @@ pub(crate) struct Options {
     pub(crate) wait_limit: Option<Duration>,
     /// The maximum TTL that a lock may use (P15). This can only be set on the locker.
     pub(crate) restart_grace: Option<Duration>,
-    /// The number of replicas that must confirm a lease (P14). This can only be set on the locker.
-    pub(crate) replicas: u32,
 }
 
 impl Default for Options {
@@ -74,7 +72,6 @@ impl Default for Options {
             hold_at_least: None,
             wait_limit: None,
             restart_grace: None,
-            replicas: 0,
         }
     }
 }

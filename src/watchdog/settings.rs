@@ -23,6 +23,8 @@ pub(crate) struct Settings {
     pub(crate) address_map: Option<AddressMap>,
     pub(crate) resolver: Resolver,
     pub(crate) counter_ttl: Duration,
+    /// The count that `wait_for_replicas` has set, if any.
+    pub(crate) replicas: Option<u32>,
     /// The default options for this locker's locks.
     pub(crate) options: Options,
 }

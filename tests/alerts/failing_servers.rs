@@ -41,13 +41,11 @@ pub(crate) fn scenarios() -> [Scenario; 5] {
 fn a_failing_server_raises_an_alert_until_it_recovers_or_its_locker_goes_idle() {
     let [mut recovering, mut down, mut restarted] = [(); 3].map(|()| Servers::start(3));
     let mut set = Sentinels::start();
-    let hosts: Vec<_> = set.sentinels.iter().map(address).collect();
-    let sentinel_url = vec![format!("redis+sentinel://{}/{MASTER}", hosts.join(","))];
     let urls = [
         recovering.urls(),
         recovering.urls(),
         down.urls(),
-        sentinel_url,
+        sentinel_url(&set),
         restarted.urls(),
     ];
     let scenarios = scenarios();
@@ -91,12 +89,17 @@ fn a_failing_server_raises_an_alert_until_it_recovers_or_its_locker_goes_idle() 
     assert_eq!(prometheus.alerts_so_far(), expected);
 }
 
+pub(crate) fn sentinel_url(set: &Sentinels) -> Vec<String> {
+    let hosts: Vec<_> = set.sentinels.iter().map(address).collect();
+    vec![format!("redis+sentinel://{}/{MASTER}", hosts.join(","))]
+}
+
 fn address(server: &Server) -> String {
     format!("127.0.0.1:{}", server.port)
 }
 
 /// Waits until exactly `count` alerts with these labels are firing.
-fn wait_for_alerts(prometheus: &Prometheus, labels: &str, count: usize) {
+pub(crate) fn wait_for_alerts(prometheus: &Prometheus, labels: &str, count: usize) {
     let query = format!(r#"ALERTS{{alertstate="firing", {labels}}}"#);
     let deadline = Instant::now() + 6 * MINUTE;
     loop {

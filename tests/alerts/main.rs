@@ -4,6 +4,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod failing_servers;
+mod missing_replicas;
 mod prometheus;
 mod scenarios;
 mod scrape_intervals;
@@ -24,7 +25,10 @@ const RULES: &str = "docs/alerts.yml";
 const SETTLING_TIME: Duration = Duration::from_secs(6);
 
 fn all_scenarios() -> impl Iterator<Item = Scenario> {
-    scenarios().into_iter().chain(failing_servers::scenarios())
+    scenarios()
+        .into_iter()
+        .chain(failing_servers::scenarios())
+        .chain(missing_replicas::scenarios())
 }
 
 #[tokio::test(flavor = "multi_thread")]

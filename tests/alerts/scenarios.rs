@@ -89,7 +89,7 @@ pub(crate) struct Target {
     pub(crate) servers: usize,
 }
 
-const MUTEX: Target = Target::new("mutex", 1);
+pub(crate) const MUTEX: Target = Target::new("mutex", 1);
 pub(crate) const QUORUM: Target = Target::new("mutex", 3);
 /// A quorum has no shared locks.
 const TARGETS: [Target; 7] = [

@@ -55,12 +55,21 @@ pub(crate) fn cases() -> Vec<Case> {
     add(rule, "every second", every(1, END), true);
 
     let failures = ("redlease_server_failures_total", r#"server="a""#);
-    let rule = ("RedleaseServerFailing", failures);
-    // The first 10 s of an outage are not counted.
-    add(rule, "down for 3 minutes", every(1, START + 170), false);
-    add(rule, "a lock every second", every(1, END), true);
-    add(rule, "a lock every 90 s", every(90, END), true);
-    add(rule, "a lock every 2 minutes", every(120, END), true);
+    let unreplicated = ("redlease_unreplicated_total", r#"replicas="failing""#);
+    for rule in [
+        ("RedleaseServerFailing", failures),
+        ("RedleaseNoReplica", unreplicated),
+    ] {
+        add(
+            rule,
+            "down for almost 3 minutes",
+            every(1, START + 170),
+            false,
+        );
+        add(rule, "a lock every second", every(1, END), true);
+        add(rule, "a lock every 90 s", every(90, END), true);
+        add(rule, "a lock every 2 minutes", every(120, END), true);
+    }
     cases
 }
 

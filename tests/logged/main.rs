@@ -16,6 +16,7 @@ mod long_names;
 mod no_pushes;
 mod observing;
 mod proxies;
+mod replicas;
 mod restart_grace;
 mod self_deadlock;
 mod sentinel_placeholder;

@@ -44,6 +44,7 @@ fn settings() -> Settings {
         address_map: None,
         resolver: Resolver::default(),
         counter_ttl: COUNTER_TTL,
+        replicas: None,
         options: Options::default(),
     }
 }

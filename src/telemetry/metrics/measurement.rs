@@ -47,6 +47,8 @@ pub(crate) enum Measurement {
     Lost(LostReason),
     /// A `WAIT` command returned fewer replicas than required.
     TooFewReplicas,
+    /// Writes count for the next second, although no replica confirms them.
+    Unreplicated(MissingReplicas),
     /// A request failed on a quorum server or a sentinel that keeps failing.
     ServerFailed(Arc<str>),
 }
@@ -60,6 +62,25 @@ pub(crate) enum Problem {
     Outage,
     /// A call has waited for [`LONG_WAIT`], or several that gave up have done so together.
     LongWait,
+}
+
+/// Why no replica confirms.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum MissingReplicas {
+    /// One is connected, or sentinels or a cluster rely on there being one.
+    Failing,
+    /// The last one has disconnected from a single server, and may have been removed on purpose.
+    Gone,
+}
+
+impl MissingReplicas {
+    /// Returns the value of the `replicas` event field and metric label.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Failing => "failing",
+            Self::Gone => "gone",
+        }
+    }
 }
 
 /// How a lock was passed directly from one holder to the next.

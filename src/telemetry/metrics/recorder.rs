@@ -11,7 +11,7 @@ use metrics::{
 
 use crate::error::LostReason;
 use crate::telemetry::events::{Forwarder, run_or_forward};
-use crate::telemetry::metrics::measurement::{HandoverPath, Measurement, Problem};
+use crate::telemetry::metrics::measurement::{HandoverPath, Measurement, MissingReplicas, Problem};
 use crate::types::kind::Kind;
 use crate::util::panic::catch_panic;
 
@@ -28,6 +28,7 @@ const RENEWALS: &str = "redlease_renewals_total";
 const RENEWAL: &str = "redlease_renewal_seconds";
 const LOST: &str = "redlease_lost_total";
 const SHORTFALLS: &str = "redlease_replica_shortfalls_total";
+const UNREPLICATED: &str = "redlease_unreplicated_total";
 const SERVER_FAILURES: &str = "redlease_server_failures_total";
 
 thread_local! {
@@ -89,6 +90,9 @@ fn create_series() {
         counter!(LOST, reason_label(reason)).increment(0);
     }
     counter!(SHORTFALLS).increment(0);
+    for replicas in [MissingReplicas::Failing, MissingReplicas::Gone] {
+        counter!(UNREPLICATED, "replicas" => replicas.as_str()).increment(0);
+    }
 }
 
 fn describe() {
@@ -126,6 +130,10 @@ fn describe() {
         counter(LOST, "Leases lost, by reason");
         counter(SHORTFALLS, "Writes confirmed by too few replicas");
         counter(
+            UNREPLICATED,
+            "Decisions to continue without a replica, by the state of the replicas",
+        );
+        counter(
             SERVER_FAILURES,
             "Failed requests to a quorum server or a sentinel that keeps failing, by server",
         );
@@ -158,6 +166,9 @@ fn emit(measurement: Measurement) {
         Measurement::NotRenewed => counter!(RENEWALS, "outcome" => "unanswered").increment(1),
         Measurement::Lost(reason) => counter!(LOST, reason_label(reason)).increment(1),
         Measurement::TooFewReplicas => counter!(SHORTFALLS).increment(1),
+        Measurement::Unreplicated(replicas) => {
+            counter!(UNREPLICATED, "replicas" => replicas.as_str()).increment(1);
+        }
         Measurement::ServerFailed(server) => {
             counter!(SERVER_FAILURES, "server" => server.to_string()).increment(1);
         }

@@ -75,6 +75,7 @@ impl Fixture {
             address_map: None,
             resolver: Resolver::default(),
             counter_ttl: COUNTER_TTL,
+            replicas: None,
             options: Options::default(),
         };
         let core = LockerCore::new(Handle::current(), store.clone(), keys, clock, settings);

@@ -36,7 +36,7 @@ const WEIGHTS: &str = "~{lock:invoice:42}:lock-weights";
 const PROBES: &str = "~redlease-probe:*";
 
 /// Each permission in the single-server rule, and the effect of removing it.
-const ONE_SERVER: [(&str, Without); 31] = [
+const ONE_SERVER: [(&str, Without); 32] = [
     ("~lock:invoice:42", NoLock),
     ("~{lock:invoice:42}:fence", NoLock),
     ("~{lock:invoice:42}:lock-queue", NoLock),
@@ -68,6 +68,7 @@ const ONE_SERVER: [(&str, Without); 31] = [
     ("+client|caching", Fallback),
     ("+ping", Fallback),
     ("+info", Fallback),
+    ("+wait", Fallback),
 ];
 
 /// A set of servers that store locks, and a way to create lockers for them.
@@ -563,7 +564,8 @@ async fn check_rule(deployment: &impl Deployment) {
         in_docs, in_table,
         "the rule in the docs must list the same permissions as the test"
     );
-    for (word, without) in table {
+    // Only a master with a replica gets `WAIT`, which `tests/logged/replicas.rs` covers.
+    for (word, without) in table.into_iter().filter(|(word, _)| *word != "+wait") {
         if word.starts_with('&') && !deployment.servers()[0].has_channel_acls() {
             report_skip("a user without a channel: the server has no rights to channels");
             continue;
@@ -589,7 +591,8 @@ async fn check_suffices(deployment: &impl Deployment) {
         .servers()
         .iter()
         .all(|server| !is_before_redis_7(server));
-    for word in rule.iter().filter(|word| word.starts_with('+')) {
+    let is_checked = |word: &&String| word.starts_with('+') && *word != "+wait";
+    for word in rule.iter().filter(is_checked) {
         let whole = &word[1..];
         let command = whole.split('|').next().unwrap_or_default();
         let name = if knows_subcommands { whole } else { command };

@@ -1,5 +1,6 @@
 //! `wait_for_replicas` (P14): shared helpers, and the checks made when connecting.
 
+mod automatic;
 mod failover;
 mod fake_wait;
 mod leases;
@@ -71,7 +72,7 @@ fn assert_unconfirmed<T: Debug>(outcome: Result<T, Error>) {
 }
 
 #[tokio::test]
-async fn without_the_option_and_with_a_count_of_0_no_wait_is_sent() {
+async fn without_a_replica_no_wait_is_sent_by_default_or_with_a_count_of_0() {
     let server = Server::start();
     for builder in [Locker::builder(), builder().wait_for_replicas(0)] {
         let locker = builder.connect(server.url()).await.unwrap();

@@ -126,12 +126,20 @@ async fn a_locker_that_connects_during_a_stalled_failover_waits_until_it_times_o
     begin_failover(&set).await;
     let began = Instant::now();
     // Only the sentinel that was asked to fail over knows about the failover.
-    let locker = builder().sentinel([set.sentinels[0].url()], MASTER).await;
+    let connect = |builder: Builder| builder.sentinel([set.sentinels[0].url()], MASTER);
+    let locker = connect(builder().wait_for_replicas(0)).await;
     let _guard = locker.unwrap().mutex("k").lock().await.unwrap();
     assert!(
         began.elapsed() >= MAX_FAILOVER,
         "the locker should wait out the failover, but took only {:?}",
         began.elapsed()
+    );
+    // A frozen replica has been told to take over, and may do so without the lock when it resumes.
+    let lock = connect(builder()).await.unwrap().mutex("by default");
+    let outcome = lock.outage_limit(2 * MAX_FAILOVER).lock().await;
+    assert!(
+        matches!(outcome, Err(Error::Unavailable { .. })),
+        "{outcome:?}"
     );
 }
 

@@ -131,7 +131,8 @@ pub(crate) struct Run {
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse)]
     pub(crate) grace: Duration,
 
-    /// Only treat the lock as held once COUNT replicas have it, to guard against a failover
+    /// Only treat the lock as held once COUNT replicas have it. By default, one is awaited if the
+    /// master has one, and 0 turns that off
     #[arg(long, value_name = "COUNT")]
     pub(crate) replicas: Option<u32>,
 

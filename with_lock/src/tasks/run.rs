@@ -97,7 +97,10 @@ impl Run {
     }
 
     fn builder(&self) -> Builder {
-        let builder = Locker::builder().wait_for_replicas(self.replicas.unwrap_or(0));
+        let builder = match self.replicas {
+            Some(count) => Locker::builder().wait_for_replicas(count),
+            None => Locker::builder(),
+        };
         match self.restart_grace {
             // The builder checks that its default TTL does not exceed the grace period, so set the
             // TTL here as well as on the lock.

@@ -30,11 +30,23 @@ fn assert_failed(end: &End, code: i32, words: &str) {
 fn p14_the_command_starts_when_the_replica_has_the_lock() {
     let set = Replicated::start(1);
     let (master, replica) = (&set.servers[0], &set.servers[1]);
-    let waits = master.calls("wait");
     let line = format!("{} -p {} EXISTS job", testkit::cli_program(), replica.port);
-    let end = run(master, "--replicas 1 job", line);
-    assert_eq!((end.code, &*end.stdout, &*end.stderr), (Some(0), "1\n", ""));
-    assert!(master.calls("wait") > waits);
+    for options in ["--replicas 1 job", "job"] {
+        let waits = master.calls("wait");
+        let end = run(master, options, &line);
+        assert_eq!((end.code, &*end.stdout, &*end.stderr), (Some(0), "1\n", ""));
+        assert!(master.calls("wait") > waits);
+    }
+    let waits = master.calls("wait");
+    assert_ran_silently(&run(master, "--replicas 0 job", "echo in"));
+    assert_eq!(master.calls("wait"), waits);
+}
+
+#[test]
+fn p13_by_default_the_command_runs_while_the_replica_is_frozen() {
+    let set = Replicated::start(1);
+    set.servers[1].freeze();
+    assert_ran_silently(&run(&set.servers[0], "job", "echo in"));
 }
 
 #[test]

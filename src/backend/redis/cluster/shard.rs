@@ -1,19 +1,22 @@
 //! `Shard`, the connection endpoint for a server announced by a cluster.
 
+use std::future::ready;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use futures_util::future::BoxFuture;
 use redis::{ConnectionInfo, Value};
 use tokio::time::Instant;
 
 use crate::backend::BackendFuture;
+use crate::backend::fan_out::half_agree;
 use crate::backend::redis::cluster::Cluster;
 use crate::backend::redis::cluster::map::Address;
 use crate::backend::redis::cluster::members::Members;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{is_rejection, server_error};
 use crate::backend::redis::connection::server_error::ServerError;
-use crate::backend::redis::pool::endpoint::Endpoint;
+use crate::backend::redis::pool::endpoint::{Endpoint, Monitors};
 use crate::error::Fault;
 use crate::types::key::tag_for_slot;
 
@@ -55,6 +58,10 @@ impl Endpoint for Shard {
         })
     }
 
+    fn monitors(&self) -> Option<&dyn Monitors> {
+        Some(self)
+    }
+
     fn announced_by(&self) -> Option<Arc<str>> {
         let cluster = self.cluster.upgrade()?;
         let is_seed = cluster.seeds.iter().any(|seed| self.is_at(seed));
@@ -76,6 +83,22 @@ impl Endpoint for Shard {
         if let Some(cluster) = self.cluster.upgrade() {
             cluster.refresh_needed.notify_one();
         }
+    }
+}
+
+impl Monitors for Shard {
+    /// A master that is cut off only refuses writes after `cluster-node-timeout`, so check that we are
+    /// not cut off with it. It counts towards the half itself.
+    fn vouch_for<'a>(&'a self, _server: &'a str, deadline: Instant) -> BoxFuture<'a, bool> {
+        let Some(cluster) = self.cluster.upgrade() else {
+            return Box::pin(ready(false));
+        };
+        let masters = cluster.topology.read().connections.clone();
+        let answers = masters.into_iter().map(move |master| async move {
+            let ping = async { master.open(deadline).await?.ping(deadline).await };
+            ping.await.is_ok()
+        });
+        Box::pin(half_agree(answers.collect()))
     }
 }
 

@@ -27,6 +27,52 @@ pub(crate) struct ServerInfo {
     /// The `maxmemory-policy`, if the server may evict locks.
     pub(crate) eviction: Option<String>,
     pub(crate) is_writable_replica: bool,
+    pub(crate) replication: Replication,
+}
+
+/// What a master reports about its replicas.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Replication {
+    /// Whether the server keeps a backlog, which it starts when its first replica connects.
+    pub(crate) has_backlog: bool,
+    /// Whether a replica is connected, in any state.
+    pub(crate) is_listed: bool,
+    /// Whether a replica has loaded its data, and has reported to the master in the last two seconds.
+    pub(crate) is_online: bool,
+    /// Whether the server is a master with a backlog, which nothing follows any more.
+    pub(crate) is_abandoned: bool,
+}
+
+impl Replication {
+    pub(crate) const ONLINE: Self = Self {
+        has_backlog: true,
+        is_listed: true,
+        is_online: true,
+        is_abandoned: false,
+    };
+
+    fn parse(info: &InfoDict) -> Self {
+        let number = |field: &str| info.get::<u64>(field);
+        let has = |line: &str, field: &str| line.split(',').any(|other| other == field);
+        let lines = (0..).map_while(|index: u32| info.get::<String>(&format!("slave{index}")));
+        // `redis-cli --replica` and the placeholder of Redis Software have no port.
+        let listed: Vec<_> = lines.filter(|line| !has(line, "port=0")).collect();
+        let is_online = |line: &String| {
+            // A replica reports once a second, and has no offset while it is loading.
+            let is_loaded = !has(line, "offset=0") || number("master_repl_offset") == Some(0);
+            has(line, "state=online") && is_loaded && (has(line, "lag=0") || has(line, "lag=1"))
+        };
+        let has_backlog = number("repl_backlog_active") == Some(1);
+        let is_master = info
+            .get::<String>("role")
+            .is_some_and(|role| role == "master");
+        Self {
+            has_backlog,
+            is_listed: !listed.is_empty(),
+            is_online: listed.iter().any(is_online),
+            is_abandoned: is_master && has_backlog && number("connected_slaves") == Some(0),
+        }
+    }
 }
 
 impl ServerInfo {
@@ -47,6 +93,7 @@ impl ServerInfo {
                 Some("slave") => is_zero("slave_read_only"),
                 role => role == Some(ACTIVE_REPLICA),
             },
+            replication: Replication::parse(info),
         }
     }
 }
@@ -94,6 +141,25 @@ mod tests {
             ("", None),
         ] {
             assert_eq!(parse(fields).eviction.as_deref(), policy, "{fields}");
+        }
+    }
+
+    #[test]
+    fn only_a_loaded_replica_that_has_just_reported_is_online() {
+        for (replica, is_listed, is_online) in [
+            ("ip=a,port=1,state=online,offset=9,lag=1", true, true),
+            ("ip=a,port=1,state=online,offset=9,lag=2", true, false),
+            ("ip=a,port=1,state=online,offset=9,lag=10", true, false),
+            ("ip=a,port=1,state=online,offset=0,lag=0", true, false),
+            ("ip=a,port=1,state=wait_bgsave,offset=0,lag=0", true, false),
+            ("ip=a,port=0,state=online,offset=9,lag=0", false, false),
+        ] {
+            let found = parse(&format!("master_repl_offset:9 slave0:{replica}")).replication;
+            assert_eq!(
+                (found.is_listed, found.is_online),
+                (is_listed, is_online),
+                "{replica}"
+            );
         }
     }
 

@@ -9,6 +9,7 @@ use redis::{PushInfo, PushKind, Value};
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::health::Health;
+use crate::backend::redis::connection::replicas::ReplicaWait;
 use crate::backend::{Fences, Grant, PushListener};
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
@@ -22,6 +23,7 @@ const DISTRUST_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) struct PushReceiver {
     pub(crate) health: Arc<Health>,
     pub(crate) listener: Arc<dyn PushListener>,
+    pub(crate) replicas: ReplicaWait,
 }
 
 impl AsyncPushSender for PushReceiver {
@@ -41,7 +43,10 @@ impl AsyncPushSender for PushReceiver {
             PushKind::Message | PushKind::SMessage => {
                 let _ = self.health.first_message.set(());
                 if let Some(grant) = push.data.get(1).and_then(parse_grant) {
-                    self.listener.granted(grant);
+                    self.listener.granted(Grant {
+                        lacks_replicas: self.replicas.required().is_some(),
+                        ..grant
+                    });
                 }
             }
             _ => {}
@@ -166,6 +171,7 @@ fn parse_grant(message: &Value) -> Option<Grant> {
         fences: Fences { first, count },
         stamp: Moment::from_nanos(stamp),
         life: Duration::from_millis(life),
+        lacks_replicas: false,
         value: parts.next()?.to_owned(),
         key: parts.next()?.to_owned(),
     })

@@ -19,8 +19,8 @@
 //!
 //! # Timeouts
 //!
-//! Opening a connection takes three to five round trips, and one more with
-//! `wait_for_replicas`. It is given at least [`MIN_FIRST_CONNECT_TIMEOUT`], even if its callers
+//! Opening a connection takes three to five round trips, and one more if we wait for
+//! replicas. It is given at least [`MIN_FIRST_CONNECT_TIMEOUT`], even if its callers
 //! have less time. Slow DNS [lookups](super::lookups) do not count against that.
 //!
 //! An attempt can hang, for example because its first packet was lost or the credentials provider
@@ -30,8 +30,8 @@
 //! which may have been made during an outage.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -53,6 +53,7 @@ use crate::backend::redis::connection::error_class::{
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
 use crate::backend::redis::connection::push::{MissingPush, PushReceiver, PushWarnings};
+use crate::backend::redis::connection::replicas::automatic::Master;
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::pool::auth::{explain_missing_colon, log_in};
 use crate::backend::redis::pool::endpoint::{self, Endpoint};
@@ -111,6 +112,7 @@ pub(crate) struct Connector {
     /// Throttles the warning that the server does not support user names.
     user_warning: Throttle,
     login_refusals: Arc<LoginRefusals>,
+    pub(super) master: Arc<Master>,
 }
 
 /// The address, credentials and TLS settings for one connection attempt.
@@ -156,7 +158,7 @@ impl Connector {
         endpoint: Box<dyn Endpoint>,
         listener: Arc<dyn PushListener>,
         options: ConnectOptions,
-    ) -> Self {
+    ) -> Arc<Self> {
         let settings = info
             .tcp_settings()
             .clone()
@@ -167,8 +169,13 @@ impl Connector {
             Some(_) => LoginRefusals::with_provider(),
             None => LoginRefusals::default(),
         };
-        Self {
-            server: endpoint.current_server().unwrap_or_else(named),
+        let server = endpoint.current_server().unwrap_or_else(named);
+        Arc::new_cyclic(|this: &Weak<Self>| Self {
+            server,
+            master: Arc::new(Master::new(
+                Weak::clone(this) as _,
+                endpoint.monitors().is_some(),
+            )),
             info: info.set_tcp_settings(settings),
             endpoint,
             listener,
@@ -181,7 +188,7 @@ impl Connector {
             push_warnings: PushWarnings::default(),
             user_warning: Throttle::once(),
             login_refusals: Arc::new(login_refusals),
-        }
+        })
     }
 
     /// Returns the name of the server currently in use, for messages.
@@ -307,37 +314,18 @@ impl Connector {
         if self.can_fail_over() {
             role::ensure_master(&connection, deadline).await?;
         }
-        connection.required_replicas = self.options.required_replicas;
         if let Some(grace) = &self.options.restart_grace {
             connection.grace_end = Some(grace.fetch_end(&connection, deadline).await?);
         }
         self.endpoint.admit(&connection, deadline).await?;
-        if connection.required_replicas.is_some() && self.endpoint.wants_pushes() {
+        if connection.replicas.is_explicit() {
             self.check_wait(&connection, deadline).await?;
         }
         Ok(connection)
     }
 
-    /// Fails if a proxy fakes `WAIT` or hangs up on it. Every connection for locks is checked,
-    /// because an address can lead to a different proxy or version each time.
-    async fn check_wait(&self, connection: &Connection, deadline: Instant) -> Result<(), Fault> {
-        let Err(fault) = connection.probe_wait(deadline).await else {
-            return Ok(());
-        };
-        // An error confirms nothing, and the connection can still release locks.
-        if fault.is_error_reply() && !connection.is_broken() {
-            return Ok(());
-        }
-        // Once a connection has passed, a closed one is an ordinary outage (P13).
-        if !self.was_reached() && !connection.speaks_resp3 && is_protocol_mismatch(&fault) {
-            let why = "sending it closed the connection, which happens with some proxies";
-            return Err(connection.missing_wait(why));
-        }
-        Err(fault)
-    }
-
     /// Returns `true` if a connection has ever been opened.
-    fn was_reached(&self) -> bool {
+    pub(super) fn was_reached(&self) -> bool {
         self.hang_threshold.lock().is_some()
     }
 
@@ -506,10 +494,12 @@ impl Connector {
             .set_pipeline_buffer_size(MAX_QUEUED_REQUESTS)
             .set_write_backpressure_boundary(MAX_WRITE_BYTES);
         let speaks_resp3 = settings.protocol() != ProtocolVersion::RESP2;
+        let replicas = self.replica_wait(speaks_resp3);
         if speaks_resp3 {
             config = config.set_push_sender(PushReceiver {
                 health: Arc::clone(&health),
                 listener: Arc::clone(&self.listener),
+                replicas: replicas.clone(),
             });
         }
         let info = target.info.clone().set_redis_settings(settings);
@@ -520,7 +510,7 @@ impl Connector {
                     Some(tag) => new_channel_in_slot_of(&tag),
                     None => new_channel(),
                 };
-                Connection::new(dialled, health, channel, speaks_resp3)
+                Connection::new(dialled, health, channel, speaks_resp3, replicas)
             })),
             Err(_) => Err(self.timeout_fault(&target.server)),
         }

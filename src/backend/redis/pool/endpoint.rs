@@ -7,6 +7,7 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use redis::ConnectionAddr;
 use tokio::time::Instant;
 
@@ -54,6 +55,11 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
         Box::pin(ready(Ok(())))
     }
 
+    /// Returns the sentinels or the cluster that can replace the server, if we know of any.
+    fn monitors(&self) -> Option<&dyn Monitors> {
+        None
+    }
+
     /// Returns `true` if the server is known to have been restarted or replaced since the last call.
     fn take_process_change(&self) -> bool {
         false
@@ -90,6 +96,13 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
 
     /// Called when the slot of the [tag](Self::tag) has moved to another server.
     fn on_moved_tag(&self) {}
+}
+
+/// The servers whose majority decides on a failover.
+pub(crate) trait Monitors: Send + Sync {
+    /// Returns `true` if half of them confirm that the named server has not been replaced. The others
+    /// are then too few for a failover.
+    fn vouch_for<'a>(&'a self, server: &'a str, deadline: Instant) -> BoxFuture<'a, bool>;
 }
 
 /// The server that an endpoint currently points to.

@@ -6,7 +6,6 @@ use std::time::Duration;
 use redis::{ConnectionInfo, RedisConnectionInfo};
 use tokio::time::{Instant, timeout_at};
 
-use crate::backend::redis::connection::replicas::RequiredReplicas;
 use crate::backend::redis::pool::endpoint::{AddressMap, Endpoint};
 use crate::backend::redis::pool::restart_grace::RestartGrace;
 use crate::config::credentials::Credentials;
@@ -27,7 +26,8 @@ pub(crate) struct ConnectOptions {
     pub(crate) address_map: Option<AddressMap>,
     pub(crate) resolver: Resolver,
     pub(crate) restart_grace: Option<Arc<RestartGrace>>,
-    pub(crate) required_replicas: Option<RequiredReplicas>,
+    /// The count that `wait_for_replicas` has set, if any.
+    pub(crate) replicas: Option<u32>,
 }
 
 impl ConnectOptions {
@@ -42,7 +42,7 @@ impl ConnectOptions {
             address_map: None,
             resolver,
             restart_grace: None,
-            required_replicas: None,
+            replicas: None,
         }
     }
 

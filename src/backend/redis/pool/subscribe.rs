@@ -71,6 +71,7 @@ impl Connector {
         connection.receives_grants = grants.subscription == SubscribeOutcome::Confirmed;
         connection.channel = grants.name;
         connection.is_provisional = grants.is_provisional;
+        connection.expect_replicas(deadline).await?;
         Ok(grants.subscription)
     }
 

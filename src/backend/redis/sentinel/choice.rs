@@ -312,6 +312,12 @@ impl MasterChoice {
         current.is_some_and(|current| current.is(server) && !current.is_blocked())
     }
 
+    /// Returns whether a sentinel that named this master may merely be slow to learn of our last failover.
+    pub(super) fn is_lagging(&self, named: &Master, asked_at: Instant) -> bool {
+        let current = self.current.as_ref();
+        current.is_some_and(|current| current.is_lagging(named, asked_at))
+    }
+
     /// Returns our master if a new connection can use it without running a round.
     pub(super) fn recently_named(&self, now: Instant) -> Option<&FoundServer> {
         let current = self.current.as_ref()?;

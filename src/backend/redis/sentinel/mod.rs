@@ -19,8 +19,8 @@
 //!
 //! Replication is asynchronous, so the new master may be missing a key that was set on the old one.
 //! In that case, the guard is lost. A client that is partitioned together with the old master and
-//! its sentinels keeps using that master until the partition heals. `wait_for_replicas` makes its
-//! requests fail instead (P14), and `min-replicas-to-write` does so after a delay.
+//! all of the sentinels that it lists keeps using that master until the partition heals. An explicit
+//! `wait_for_replicas` makes its requests fail instead (P14).
 //!
 //! [C5]: crate::backend::redis::pool
 
@@ -40,13 +40,15 @@ mod urls;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use redis::ConnectionAddr;
 use tokio::sync::{Notify, SetOnce};
 use tokio::time::{Instant, sleep};
 
+use crate::backend::fan_out::half_agree;
 use crate::backend::redis::pool::Connections;
-use crate::backend::redis::pool::endpoint::{Endpoint, FoundServer, with_same_tls};
+use crate::backend::redis::pool::endpoint::{Endpoint, FoundServer, Monitors, with_same_tls};
 use crate::backend::redis::pool::lookups::Lookups;
 use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::sentinel::choice::{
@@ -245,6 +247,10 @@ impl Endpoint for Arc<Sentinels> {
         self.handle(Event::ConnectionFailed { server });
     }
 
+    fn monitors(&self) -> Option<&dyn Monitors> {
+        Some(&**self)
+    }
+
     fn failover_ends_by(&self) -> Option<Instant> {
         self.choice.lock().failover_ends_by(Instant::now())
     }
@@ -261,5 +267,31 @@ impl Endpoint for Arc<Sentinels> {
 
     fn announced_by(&self) -> Option<Arc<str>> {
         Some(Arc::clone(&self.sentinel_names))
+    }
+}
+
+impl Monitors for Sentinels {
+    fn vouch_for<'a>(&'a self, server: &'a str, deadline: Instant) -> BoxFuture<'a, bool> {
+        let answers = self.all.iter().map(move |sentinel| async move {
+            let asked_at = Instant::now();
+            let Ok(reply) = sentinel.query_master(&self.master_name, deadline).await else {
+                return false;
+            };
+            let named = self.master_at(&reply.address);
+            if *named.server.name == *server {
+                !reply.is_failing_over
+            } else {
+                // One that has yet to hear of the last failover knows of no later one either.
+                self.choice.lock().is_lagging(&named, asked_at)
+            }
+        });
+        let is_agreed = half_agree(answers.collect());
+        Box::pin(async move {
+            let is_agreed = is_agreed.await;
+            let choice = self.choice.lock();
+            is_agreed
+                && choice.is_usable(server)
+                && choice.failover_ends_by(Instant::now()).is_none()
+        })
     }
 }

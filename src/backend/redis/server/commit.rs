@@ -8,7 +8,7 @@
 //! with many thousands of arguments.
 //!
 //! Blocking commands never block in a script. Redis 6.2 and 7.0 reject `BLPOP`, and `XREAD` with
-//! `BLOCK` also fails on 7.2. With `wait_for_replicas`, a commit rewrites the lock's TTL, which
+//! `BLOCK` also fails on 7.2. If we wait for replicas, a commit rewrites the lock's TTL, which
 //! makes the watchdog and any watches read the key again.
 
 use std::collections::HashSet;
@@ -139,7 +139,6 @@ impl Server {
         arguments.push(Argument::Number(claims.len() as u64));
         arguments.push(Argument::Number(declares_keys.into()));
         arguments.push(Argument::Number(weight));
-        arguments.push(Argument::Number(self.required_replicas.into()));
         arguments.extend(claims.iter().map(|claim| Argument::Text(&claim.value)));
         let own_keys = own_keys_in(pipeline, claims);
         arguments.push(Argument::Number(own_keys.len() as u64));

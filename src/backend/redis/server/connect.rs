@@ -42,6 +42,9 @@ impl Server {
         if may_have_shards? {
             self.check_shards(&connection, deadline).await?;
         }
+        if self.sharding.get().is_some() {
+            connection.set_sharded();
+        }
         self.check_uptime(&connection)?;
         self.check_wait(&connection, deadline).await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
@@ -56,7 +59,7 @@ impl Server {
     /// Fails if replicas are required and the server does not support `WAIT`. It is not an error if
     /// the server currently has too few replicas.
     async fn check_wait(&self, connection: &Connection, deadline: Instant) -> Result<(), Fault> {
-        if connection.required_replicas.is_none() {
+        if !connection.replicas.is_explicit() {
             return Ok(());
         }
         let refuse = |why: &str| Err(connection.missing_wait(why));

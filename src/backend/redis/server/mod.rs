@@ -47,8 +47,6 @@ pub(crate) struct Server {
     pub(super) prefix: String,
     clock: Clock,
     mode: ServerMode,
-    /// The number of replicas set by `wait_for_replicas`.
-    required_replicas: u32,
     scripts: Arc<Scripts>,
     missing_pushes: MissingPushes,
     in_doubt: InDoubtRequests,
@@ -84,7 +82,6 @@ impl Server {
         mode: ServerMode,
         prefix: &str,
         counter_ttl: Duration,
-        required_replicas: u32,
     ) -> Self {
         Self {
             has_slots: AtomicBool::new(matches!(router, Router::Cluster(_))),
@@ -92,7 +89,6 @@ impl Server {
             prefix: prefix.to_owned(),
             clock,
             mode,
-            required_replicas,
             scripts: Arc::new(Scripts::new(counter_ttl)),
             missing_pushes: MissingPushes::default(),
             in_doubt: InDoubtRequests::default(),

@@ -152,6 +152,8 @@ impl Server {
                     self.ensure_not_a_counter(&claim.key, timeout).await?;
                 }
                 claim.pushes.replace_grant_connection(connection.id());
+                // The grant will arrive on this connection, which may have nothing else to confirm.
+                connection.look_for_replicas();
                 Ok(HeartbeatReply::Waiting(QueuePosition {
                     first: *is_first == 1,
                     first_arrival: arrived.unsigned_abs(),

@@ -1,8 +1,8 @@
 //! Defines `Reply`, the reply from a script. Each operation's module interprets its own reply
 //! codes.
 //!
-//! A lease gets its deadline from a [`Confirmed`], which only [`Reply::confirm`] can create. With
-//! `wait_for_replicas`, this ensures that a lease starts only after the replicas have received the
+//! A lease gets its deadline from a [`Confirmed`], which only [`Reply::confirm`] can create. If
+//! we wait for replicas, this ensures that a lease starts only after the replicas have received the
 //! script's writes (P14).
 //!
 //! Since Redis 7.2, `WAIT` only waits for the last write made on its own connection. A script whose
@@ -61,7 +61,8 @@ impl Reply {
     /// Waits for the required replicas, if any. If this fails, the script has still run, but a
     /// failover may undo it.
     pub(super) async fn confirm(&self, deadline: Instant) -> Result<Confirmed, Fault> {
-        if let Some(required) = self.connection.required_replicas {
+        self.connection.look_for_replicas();
+        if let Some(required) = self.connection.replicas.required() {
             // Box these futures, so that they don't bloat the future of every request.
             if self.is_patient {
                 Box::pin(self.connection.wait_for_replicas_patiently(required)).await?;

@@ -2,7 +2,8 @@
 //!
 //! `WAIT` blocks its connection until the replicas acknowledge or it times out. For that reason,
 //! each connection has at most one `WAIT` in flight, which a background task sends on behalf of all
-//! callers.
+//! callers. Unless the user has set a count, [`automatic`] decides whether to wait, and when to
+//! continue without a replica.
 //!
 //! # Invariants
 //!
@@ -11,6 +12,9 @@
 //! - **W2** No caller depends on another caller being polled (P9).
 //! - **W3** Other requests are delayed by at most one `WAIT`, and that delay does not count towards
 //!   their timeouts. Missing replicas therefore do not make a connection look dead (P13).
+
+pub(crate) mod automatic;
+mod report;
 
 use std::future::pending;
 use std::sync::{Arc, Weak};
@@ -22,6 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
 use crate::backend::redis::connection::Connection;
+use crate::backend::redis::connection::replicas::automatic::Automatic;
 use crate::error::{Fault, RefusalReason, TooFewReplicas};
 use crate::telemetry::metrics::measurement::Measurement;
 use crate::telemetry::metrics::record;
@@ -43,22 +48,37 @@ const FIRST_WAKE_UP: Duration = Duration::from_millis(3);
 /// This many pings cover most of a second, after which any server has had a tick.
 const MAX_WAKE_UPS: u32 = 9;
 
+/// The setting of `wait_for_replicas` for one connection.
+#[derive(Clone)]
+pub(crate) enum ReplicaWait {
+    Off,
+    Automatic(Arc<Automatic>),
+    Explicit(RequiredReplicas),
+}
+
+impl ReplicaWait {
+    /// Returns the replicas that a lease currently waits for, if any.
+    pub(crate) fn required(&self) -> Option<RequiredReplicas> {
+        match self {
+            Self::Off => None,
+            Self::Automatic(automatic) => automatic.required(),
+            Self::Explicit(required) => Some(*required),
+        }
+    }
+
+    pub(crate) fn is_explicit(&self) -> bool {
+        matches!(self, Self::Explicit(_))
+    }
+}
+
 /// How many replicas must confirm a write, and how quickly.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequiredReplicas {
-    count: u32,
-    command_timeout: Duration,
+    pub(crate) count: u32,
+    pub(crate) command_timeout: Duration,
 }
 
 impl RequiredReplicas {
-    /// Returns `None` if no replica is required.
-    pub(crate) fn new(count: u32, command_timeout: Duration) -> Option<Self> {
-        (count > 0).then_some(Self {
-            count,
-            command_timeout,
-        })
-    }
-
     /// Returns the timeout to pass to `WAIT`.
     fn timeout(self) -> Duration {
         let timeout = self.command_timeout / WAITS_PER_COMMAND_TIMEOUT;
@@ -103,7 +123,13 @@ impl Connection {
         tokio::select! {
             biased;
             outcome = self.join_next_wait(required, WaitLimit::CommandTimeout) => outcome,
-            () = self.health.timed_out(requested_at, deadline) => Err(self.health.give_up(before)),
+            () = self.health.timed_out(requested_at, deadline) => Err(match &self.replicas {
+                // The server has replied, so it must not be reported as silent.
+                ReplicaWait::Automatic(automatic) if automatic.is_asking_witness() => {
+                    self.unconfirmed(TooFewReplicas::NoWitness)
+                }
+                _ => self.health.give_up(before),
+            }),
         }
     }
 
@@ -184,8 +210,21 @@ impl Connection {
         self.refusal(text).because(RefusalReason::MissingCommand)
     }
 
-    /// Sends one `WAIT` for the callers. Fails if too few replicas confirm.
-    async fn send_wait(&self, required: RequiredReplicas, callers: &mut [WaitCaller]) -> Outcome {
+    /// Decides whether the callers' writes count.
+    async fn confirm_for(&self, required: RequiredReplicas, callers: &mut [WaitCaller]) -> Outcome {
+        let shortfall = match &self.replicas {
+            ReplicaWait::Automatic(automatic) => automatic.confirm(self, callers).await?,
+            _ => self.send_wait(required, callers).await?,
+        };
+        shortfall.map_or(Ok(()), |cause| Err(self.unconfirmed(cause)))
+    }
+
+    /// Sends one `WAIT` for the callers. Returns the shortfall if too few replicas confirm.
+    async fn send_wait(
+        &self,
+        required: RequiredReplicas,
+        callers: &mut [WaitCaller],
+    ) -> Result<Option<TooFewReplicas>, Fault> {
         let timeout = required.timeout();
         let wait = wait_command(required.count, timeout);
         let now = Instant::now();
@@ -206,19 +245,25 @@ impl Connection {
             self.send_waking(request, timeout).await?
         };
         match reply {
-            Value::Int(confirmed) if confirmed >= required.count.into() => Ok(()),
+            Value::Int(confirmed) if confirmed >= required.count.into() => Ok(None),
             Value::Int(confirmed) => {
                 record(Measurement::TooFewReplicas);
-                self.health.set_may_be_demoted(confirmed == 0);
-                let cause = TooFewReplicas {
+                Ok(Some(TooFewReplicas::Count {
                     confirmed,
                     required: required.count,
                     timeout,
-                };
-                Err(Fault::temporary(self.server(), cause))
+                }))
             }
             other => Err(self.unexpected(&other)),
         }
+    }
+
+    /// Creates the fault for a write that does not count. Without any replica, the address may
+    /// already lead to a new master (C7).
+    fn unconfirmed(&self, cause: TooFewReplicas) -> Fault {
+        let has_replica = matches!(cause, TooFewReplicas::Count { confirmed: 1.., .. });
+        self.health.set_may_be_demoted(!has_replica);
+        Fault::temporary(self.server(), cause)
     }
 }
 
@@ -243,7 +288,7 @@ async fn serve_callers(
         let Some(connection) = connection.upgrade() else {
             return;
         };
-        let outcome = connection.send_wait(required, &mut callers).await;
+        let outcome = connection.confirm_for(required, &mut callers).await;
         for caller in callers.drain(..) {
             // The waker may run user code, which can panic.
             catch_panic(|| caller.result.send(outcome.clone()));

@@ -1,0 +1,187 @@
+//! Locks keep working while the replicas are missing, as long as a witness vouches for the master.
+
+use std::assert_matches;
+use std::error::Error as _;
+use std::time::{Duration, Instant};
+
+use redlease::{Error, Locker};
+use testkit::{Cluster, DEADLINE, MASTER, Mode, Sentinels, Server, eventually};
+use tokio::time::sleep;
+
+use super::{LinkedPair, end_backlog, until_confirming, use_every_lock, waits_during};
+use crate::common::waiters::within;
+
+async fn assert_locks_work_after(fault: impl AsyncFnOnce(&mut LinkedPair)) {
+    let mut pair = LinkedPair::start();
+    let running = Locker::connect(pair.master.url()).await.unwrap();
+    let held = running.mutex("held").lock().await.unwrap();
+    fault(&mut pair).await;
+    use_every_lock(&running).await;
+    use_every_lock(&Locker::connect(pair.master.url()).await.unwrap()).await;
+    held.renew().await.unwrap();
+}
+
+#[tokio::test]
+async fn p13_locks_work_while_the_replica_is_stopped() {
+    assert_locks_work_after(async |pair| pair.replica.shut_down()).await;
+}
+
+#[tokio::test]
+async fn p13_locks_work_after_the_replica_was_killed() {
+    assert_locks_work_after(async |pair| pair.replica.kill()).await;
+}
+
+#[tokio::test]
+async fn p13_locks_work_while_the_replica_is_frozen() {
+    assert_locks_work_after(async |pair| pair.replica.freeze()).await;
+}
+
+#[tokio::test]
+async fn p13_locks_work_while_the_replica_is_cut_off() {
+    assert_locks_work_after(async |pair| pair.link.hold()).await;
+}
+
+#[tokio::test]
+async fn p13_locks_work_while_the_replica_is_loading() {
+    assert_locks_work_after(async |pair| {
+        pair.replica.kill();
+        let fill = "for n = 1, 10000 do redis.call('SET', 'data' .. n, n) end";
+        pair.master.command::<()>(&["EVAL", fill, "0"]);
+        let port = pair.master.port.to_string();
+        pair.replica = Server::with(&[
+            "--replicaof",
+            "127.0.0.1",
+            &port,
+            "--key-load-delay",
+            "10000",
+            "--loading-process-events-interval-bytes",
+            "1024",
+        ]);
+        eventually("the replica is loading", || {
+            pair.replica
+                .info(&["INFO", "persistence"], "loading")
+                .as_deref()
+                == Some("1")
+        })
+        .await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn p13_half_of_the_sentinels_vouch_for_a_master_without_replicas() {
+    let mut set = Sentinels::start();
+    let locker = Locker::sentinel(set.urls(), MASTER).await.unwrap();
+    set.servers[1].kill();
+    set.servers[2].freeze();
+    set.sentinels[0].freeze();
+    use_every_lock(&locker).await;
+
+    set.sentinels[1].freeze();
+    assert_outage_without_a_witness(&locker).await;
+    // A master that is cut off for an hour ends its backlog, which must not end the outage.
+    set.servers[2].kill();
+    end_backlog(&set.servers[0]).await;
+    assert_outage_without_a_witness(&locker).await;
+}
+
+async fn assert_outage_without_a_witness(locker: &Locker) {
+    let is_named = async {
+        for number in 0..u64::MAX {
+            let lock = locker.mutex(format!("{}:{number}", testkit::unique_key()));
+            // The last word of the witness may still hold.
+            let Err(error) = lock.outage_limit(Duration::ZERO).lock().await else {
+                sleep(Duration::from_millis(100)).await;
+                continue;
+            };
+            assert_matches!(error, Error::Unavailable { .. });
+            if error
+                .source()
+                .unwrap()
+                .to_string()
+                .contains("still the master")
+            {
+                return;
+            }
+        }
+    };
+    within(DEADLINE, "an acquire fails for lack of a witness", is_named).await;
+    let lock = locker
+        .mutex(testkit::unique_key())
+        .outage_limit(Duration::from_secs(1));
+    assert_matches!(lock.lock().await, Err(Error::Unavailable { .. }));
+}
+
+#[tokio::test]
+async fn p13_the_other_masters_vouch_for_a_master_without_replicas() {
+    let mut cluster = Cluster::start();
+    let locker = Locker::cluster(cluster.urls()).await.unwrap();
+    cluster.nodes[3..].iter_mut().for_each(Server::kill);
+    use_every_lock(&locker).await;
+}
+
+#[tokio::test]
+async fn a_replica_that_returns_is_awaited_again() {
+    let pair = LinkedPair::start();
+    let locker = Locker::connect(pair.master.url()).await.unwrap();
+    pair.link.refuse();
+    use_every_lock(&locker).await;
+    pair.link.pass();
+    until_confirming(&pair.master);
+    let lock = locker.mutex("k");
+    let cycles = async || {
+        for _ in 0..10 {
+            lock.run(async |_| ()).await.unwrap();
+        }
+    };
+    let is_awaited = async { while waits_during(&pair.master, cycles()).await < 10 {} };
+    within(DEADLINE, "each acquire waits for the replica", is_awaited).await;
+}
+
+fn connections(server: &Server) -> u64 {
+    let count = server.info(&["INFO", "stats"], "total_connections_received");
+    count.unwrap().parse().unwrap()
+}
+
+/// Uses a lock for `time`, and returns how many connections the locker opened.
+async fn connections_while_locking(locker: &Locker, master: &Server, time: Duration) -> u64 {
+    let (began, before) = (Instant::now(), connections(master));
+    while began.elapsed() < time {
+        locker.mutex("k").run(async |_| ()).await.unwrap();
+        sleep(Duration::from_millis(50)).await;
+    }
+    // Reading the count opens one too.
+    connections(master) - before - 1
+}
+
+#[tokio::test]
+async fn the_witness_is_no_longer_asked_once_the_backlog_has_ended() {
+    let mut pair = LinkedPair::start();
+    let locker = Locker::connect(pair.master.url()).await.unwrap();
+    pair.replica.kill();
+    assert_eventually_opens_no_connections(&locker, &pair.master, end_backlog(&pair.master)).await;
+}
+
+#[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn a_replica_that_is_too_distant_to_confirm_soon_causes_no_new_connections() {
+    let pair = LinkedPair::start();
+    let locker = Locker::connect(pair.master.url()).await.unwrap();
+    let delay = Mode::Delay(Duration::from_millis(300));
+    pair.link.set(delay, delay);
+    assert_eventually_opens_no_connections(&locker, &pair.master, async {}).await;
+}
+
+/// Asserts that the locker opens connections at first, but stops some time after `change`.
+async fn assert_eventually_opens_no_connections(
+    locker: &Locker,
+    master: &Server,
+    change: impl Future,
+) {
+    // Longer than the word of a witness holds.
+    let period = Duration::from_millis(1500);
+    assert!(connections_while_locking(locker, master, period).await > 0);
+    change.await;
+    let stops = async { while connections_while_locking(locker, master, period).await > 0 {} };
+    within(DEADLINE, "the locker stops opening connections", stops).await;
+}
