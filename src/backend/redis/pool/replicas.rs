@@ -35,7 +35,7 @@ impl Connector {
         connection: &Connection,
         deadline: Instant,
     ) -> Result<(), Fault> {
-        let Err(fault) = connection.probe_wait(deadline).await else {
+        let Err(fault) = connection.refuse_fake_wait(deadline).await else {
             return Ok(());
         };
         // An error confirms nothing, and the connection can still release locks.

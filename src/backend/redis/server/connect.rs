@@ -66,7 +66,8 @@ impl Server {
         if self.sharding.get().is_some() {
             return refuse("a proxy spreads the keys over several servers");
         }
-        let Err(fault) = connection.probe_wait(deadline).await else {
+        // Waiting for zero replicas would be quicker, but Kvrocks rejects that.
+        let Err(fault) = connection.probe_wait(1, deadline).await else {
             return Ok(());
         };
         if is_rejection(&fault) && fault.permanent {

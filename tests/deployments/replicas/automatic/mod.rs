@@ -39,11 +39,14 @@ impl LinkedPair {
 /// Waits until a replica confirms writes, and its master reports it as online.
 fn until_confirming(master: &Server) {
     let mut client = master.client();
-    eventually_blocking("a replica confirms a write", || {
-        let mut write = redis::pipe();
-        write.set("ready", 1).ignore().cmd("WAIT").arg(1).arg(100);
-        write.query::<(u32,)>(&mut client).unwrap().0 > 0
-    });
+    // The first `WAIT` can succeed before the replica has received anything.
+    for _ in 0..2 {
+        eventually_blocking("a replica confirms a write", || {
+            let mut write = redis::pipe();
+            write.set("ready", 1).ignore().cmd("WAIT").arg(1).arg(100);
+            write.query::<(u32,)>(&mut client).unwrap().0 > 0
+        });
+    }
 }
 
 /// Acquires, renews, commits under and releases every kind of lock, and leads once. Panics on any error.

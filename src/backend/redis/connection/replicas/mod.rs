@@ -161,16 +161,17 @@ impl Connection {
             .unwrap_or_else(|_| Err(self.health.no_reply(why)))
     }
 
-    /// Sends a `WAIT` that no server can satisfy, and returns its error, if any. Also fails if the
-    /// server replies to `WAIT n` with `n` regardless of its replicas, as some proxies do (P14).
-    ///
-    /// Waiting for zero replicas would be quicker, but Kvrocks rejects that.
-    pub(crate) async fn probe_wait(&self, deadline: Instant) -> Outcome {
-        let wait = wait_command(IMPOSSIBLE_REPLICAS, MIN_WAIT);
-        match self
-            .send_waking(self.request(&wait, deadline), MIN_WAIT)
-            .await?
-        {
+    /// Sends a `WAIT` for `count` replicas that returns almost immediately.
+    pub(crate) async fn probe_wait(&self, count: u32, deadline: Instant) -> Result<Value, Fault> {
+        let wait = wait_command(count, MIN_WAIT);
+        self.send_waking(self.request(&wait, deadline), MIN_WAIT)
+            .await
+    }
+
+    /// Fails if the server replies to `WAIT n` with `n` regardless of its replicas, as some proxies
+    /// do (P14), or with an error.
+    pub(crate) async fn refuse_fake_wait(&self, deadline: Instant) -> Outcome {
+        match self.probe_wait(IMPOSSIBLE_REPLICAS, deadline).await? {
             Value::Int(confirmed) if confirmed >= IMPOSSIBLE_REPLICAS.into() => {
                 let text = format!(
                     "WAIT claims that {confirmed} replicas have confirmed, so a proxy is replying \
