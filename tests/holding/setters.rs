@@ -56,7 +56,7 @@ macro_rules! assert_builder_setters {
             renew_every(TIME) => "renew_every: Some(7s)",
             restart_grace(TIME) => "restart_grace: Some(7s)",
             ttl(TIME) => "ttl: 7s",
-            wait_for_replicas(3) => "replicas: 3",
+            wait_for_replicas(3) => "replicas: Some(3)",
             wait_limit(TIME) => "wait_limit: Some(7s)",
         }
     }};

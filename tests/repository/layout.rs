@@ -31,7 +31,7 @@ const LAYERS: &[&str] = &[
     "config/",
     "telemetry/",
     "types/",
-    "error.rs",
+    "error/",
     "util/",
 ];
 /// Comments, blank lines and a unit test module at the end of the file are not counted.
