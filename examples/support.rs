@@ -61,7 +61,7 @@ impl Redis {
         match self {
             Self::Given(url) => Some(url.clone()),
             #[cfg(unix)]
-            Self::Private(server) => Some(server.url()),
+            Self::Private(server) => Some(testkit::bare(server.url())),
             Self::Absent => None,
         }
     }

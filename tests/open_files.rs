@@ -59,7 +59,7 @@ fn dropped_runtimes_leak_no_file_descriptors() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     proxy.refuse_hello();
-    let resp2 = format!("{}?protocol=resp2", server.url());
+    let resp2 = format!("{}?protocol=resp2", bare(server.url()));
     let servers = Servers::start(3);
     let each = [server.url(), resp2, proxy.url()].map(|url| vec![url]);
     for urls in each.into_iter().chain([servers.urls()]) {

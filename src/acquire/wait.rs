@@ -80,8 +80,9 @@ impl Wait {
         fault: Fault,
         key: &Arc<str>,
     ) -> Result<Instant, Error> {
-        // A call that does not wait for a holder does not wait out `restart_grace` either.
-        let is_refused_for_now = InGrace::of(&fault).is_some() && self.is_over();
+        // A call that does not wait for a holder does not wait out an explicit `restart_grace` either.
+        let is_refused_for_now =
+            InGrace::of(&fault).is_some_and(|grace| grace.is_explicit) && self.is_over();
         let Some(retry_at) = budget.next_try(&fault).filter(|_| !is_refused_for_now) else {
             return Err(fault.into_error(Some(key)));
         };

@@ -369,8 +369,10 @@ impl PushConnections {
         self.tracked_on.store(connection, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_tracked_on(&self, connection: u64) -> bool {
-        self.tracked_on.load(Ordering::Relaxed) == connection
+    /// Returns whether losing this connection calls for a check of the lease. For a lease that is not
+    /// tracked, such as a shared one, any closed connection may be the only sign of a restart.
+    pub(crate) fn relies_on(&self, connection: u64) -> bool {
+        [0, connection].contains(&self.tracked_on.load(Ordering::Relaxed))
     }
 
     /// Returns whether any heartbeat has received a reply.

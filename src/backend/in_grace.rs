@@ -18,18 +18,25 @@ pub(crate) struct InGrace {
     pub(crate) end: Instant,
     /// When to try again. Never later than `end`.
     pub(crate) retry_at: Instant,
+    /// Whether the user has set `restart_grace`. The default period is so short that even `connect`
+    /// and `try_lock` wait for it.
+    pub(crate) is_explicit: bool,
 }
 
 impl InGrace {
-    /// Creates a grace period that may end early if the store changes.
-    pub(crate) fn until_at_most(end: Instant) -> Self {
-        let retry_at = end.min(Instant::now() + GRACE_RETRY_INTERVAL);
-        Self { end, retry_at }
+    /// Creates a grace period during which no attempt can succeed.
+    pub(crate) fn until(end: Instant, is_explicit: bool) -> Self {
+        Self {
+            end,
+            retry_at: end,
+            is_explicit,
+        }
     }
 
-    /// Creates a grace period during which no attempt can succeed.
-    pub(crate) fn until(end: Instant) -> Self {
-        Self { end, retry_at: end }
+    /// Returns the same period for a store that may be replaced before it ends.
+    pub(crate) fn or_sooner(self) -> Self {
+        let retry_at = self.end.min(Instant::now() + GRACE_RETRY_INTERVAL);
+        Self { retry_at, ..self }
     }
 
     /// Returns the grace period that caused a fault, if any.

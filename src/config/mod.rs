@@ -2,7 +2,9 @@
 
 pub(crate) mod credentials;
 pub(crate) mod deployment_url;
+mod duration;
 pub(crate) mod provider;
+pub(crate) mod safety;
 pub(crate) mod tls;
 pub(crate) mod url;
 mod url_options;

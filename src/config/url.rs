@@ -11,6 +11,7 @@
 use redis::{ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
 
 use crate::config::deployment_url::{FORMS, advice_on_several_servers};
+use crate::config::safety::Setting;
 use crate::config::tls::{self, Certificates};
 use crate::config::url_options::option_conflict;
 use crate::config::url_parts::ends_credentials;
@@ -133,15 +134,18 @@ fn has_misread_credentials(url: &str) -> bool {
         || query.split('&').any(ends_credentials)
 }
 
-/// Returns the names and values of the options that redis-rs ignores. The fragment is treated as an
+/// Returns the names and values of the options that have no effect. The fragment is treated as an
 /// option.
 fn ignored_options(url: &str) -> Vec<(String, String)> {
     let Some(parsed) = redis::parse_redis_url(url) else {
         return Vec::new();
     };
     let is_socket = parsed.scheme().ends_with("unix");
-    let has_effect =
-        |name: &str| name == "protocol" || (is_socket && matches!(name, "db" | "user" | "pass"));
+    let has_effect = |name: &str| {
+        name == "protocol"
+            || Setting::named(name).is_some()
+            || (is_socket && matches!(name, "db" | "user" | "pass"))
+    };
     let mut options: Vec<_> = parsed.query_pairs().into_owned().collect();
     options.retain(|(name, _)| !has_effect(name));
     match parsed.fragment().unwrap_or_default() {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::backend::redis::pool::endpoint::AddressMap;
 use crate::config::credentials::Credentials;
 use crate::config::provider::Provider;
+use crate::config::safety::Safety;
 use crate::config::tls::Certificates;
 use crate::error::Error;
 use crate::types::kind::Kind;
@@ -47,7 +48,7 @@ const MAX_RESTART_GRACE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// | [`command_timeout`](Self::command_timeout) | 1 s | the timeout for a single Redis command |
 /// | [`flush_timeout`](Self::flush_timeout) | 1 s | how long dropping the last handle waits for pending releases |
 /// | [`fencing_counter_ttl`](Self::fencing_counter_ttl) | 1 h | how long Redis remembers a lock's latest fencing token |
-/// | [`restart_grace`](Self::restart_grace) | none | how long to wait before acquiring locks on a restarted server |
+/// | [`restart_grace`](Self::restart_grace) | 2 s, best effort | how long to wait before acquiring locks on a restarted server |
 /// | [`wait_for_replicas`](Self::wait_for_replicas) | one if there is one, best effort | how many replicas must confirm a lock before it is considered held |
 /// | `root_certificates` | the system's | the certificate authorities to trust for [TLS](crate::guide::deployments#tls) |
 /// | `client_certificate`, `client_certificate_from` | none | the client certificate for mutual TLS |
@@ -99,7 +100,7 @@ impl Default for Builder {
             address_map: None,
             resolver: Resolver::default(),
             counter_ttl: COUNTER_TTL,
-            replicas: None,
+            safety: Safety::default(),
             options: Options::default(),
         };
         Self { settings }
@@ -350,7 +351,7 @@ impl Builder {
     /// # Ok(()) }
     /// ```
     pub fn wait_for_replicas(mut self, count: u32) -> Self {
-        self.settings.replicas = Some(count);
+        self.settings.safety.replicas = Some(count);
         self
     }
 
@@ -379,7 +380,10 @@ impl Builder {
     /// Avoids acquiring locks on a server until it has been running for `longest_ttl`.
     ///
     /// This grace period prevents a restart that loses data from giving a lock to two holders (see
-    /// [promise P15](crate::guide::promises)). It is disabled by default.
+    /// [promise P15](crate::guide::promises)). Without this setting, a locker only [waits for 2
+    /// seconds](crate::guide::production#the-restart-grace-period), which is enough for holders that
+    /// can reach the server to notice their loss. [`Duration::ZERO`] turns that off too, which is
+    /// useful [in tests](crate::guide::testing#with-a-real-redis). The rest of this page is about other values.
     ///
     /// Set `longest_ttl` to the longest [TTL](crate::Lock::ttl) used by any process that shares the
     /// locks, and enable the setting in all of those processes. The default TTL is 10 seconds.
@@ -432,7 +436,7 @@ impl Builder {
     /// # Ok(()) }
     /// ```
     pub fn restart_grace(mut self, longest_ttl: Duration) -> Self {
-        self.settings.options.restart_grace = Some(longest_ttl);
+        self.settings.safety.restart_grace = Some(longest_ttl);
         self
     }
 
@@ -565,7 +569,11 @@ impl Builder {
 
     /// Validates the settings and returns them.
     pub(crate) fn check(self) -> Result<Settings, Error> {
-        let settings = self.settings;
+        let mut settings = self.settings;
+        settings.options.restart_grace = settings
+            .safety
+            .restart_grace
+            .filter(|grace| !grace.is_zero());
         let refuse = |problem: &str| Err(Error::invalid(None, problem));
         if settings.command_timeout < Duration::from_millis(1) {
             return refuse("command_timeout must be at least 1ms");
@@ -582,7 +590,7 @@ impl Builder {
         if let Some(grace) = settings.options.restart_grace
             && !(MIN_TTL..=MAX_RESTART_GRACE).contains(&grace)
         {
-            return refuse("restart_grace must be from 10ms to 365 days");
+            return refuse("restart_grace must be from 10ms to 365 days, or zero");
         }
         settings.options.check(None, Kind::Mutex)?;
         settings.owner.check()?;

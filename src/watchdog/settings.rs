@@ -6,6 +6,7 @@ use crate::backend::MIN_FIRST_CONNECT_TIMEOUT;
 use crate::backend::redis::pool::endpoint::AddressMap;
 use crate::config::credentials::Credentials;
 use crate::config::provider::Provider;
+use crate::config::safety::Safety;
 use crate::config::tls::Certificates;
 use crate::types::options::Options;
 use crate::types::value::Owner;
@@ -23,8 +24,7 @@ pub(crate) struct Settings {
     pub(crate) address_map: Option<AddressMap>,
     pub(crate) resolver: Resolver,
     pub(crate) counter_ttl: Duration,
-    /// The count that `wait_for_replicas` has set, if any.
-    pub(crate) replicas: Option<u32>,
+    pub(crate) safety: Safety,
     /// The default options for this locker's locks.
     pub(crate) options: Options,
 }

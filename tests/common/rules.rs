@@ -6,7 +6,7 @@ use std::error::Error as _;
 
 use redis::Value;
 use redlease::Error;
-use testkit::Server;
+use testkit::{NO_GRACE, Server};
 
 /// The key that the documented rules apply to.
 pub const KEY: &str = "lock:invoice:42";
@@ -77,7 +77,7 @@ pub fn set_acl_rule(server: &Server, rule: &[String], missing: &str) {
 
 /// Returns the URL that logs in to `server` as `ann`.
 pub fn url_of_ann(server: &Server) -> String {
-    format!("redis://ann:pw@127.0.0.1:{}/", server.port)
+    format!("redis://ann:pw@127.0.0.1:{}/{NO_GRACE}", server.port)
 }
 
 /// Returns the kind and name of everything that the server denied to `ann`.

@@ -8,8 +8,8 @@ use certificates::Authority;
 use parking_lot::Mutex;
 use redlease::{Builder, Error, InMemory, Lock, LockGuard, Locker, blocking};
 use testkit::{
-    Cluster, ClusterOptions, DEADLINE, MASTER, SentinelOptions, Sentinels, Server, Servers,
-    unique_key,
+    Cluster, ClusterOptions, DEADLINE, MASTER, NO_GRACE, SentinelOptions, Sentinels, Server,
+    Servers, unique_key,
 };
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 use testkit::{Launch, Tls};
@@ -127,13 +127,13 @@ pub async fn tcp() -> Option<Backend> {
 
 pub async fn tcp_resp2() -> Option<Backend> {
     let server = Server::start();
-    let url = format!("{}?protocol=resp2", server.url());
+    let url = format!("{}?protocol=resp2", testkit::bare(server.url()));
     Backend::of(server, async || builder().connect(&url).await).await
 }
 
 pub async fn unix_socket() -> Option<Backend> {
     let server = Server::start();
-    let url = format!("unix://{}", server.socket().display());
+    let url = format!("unix://{}{NO_GRACE}", server.socket().display());
     Backend::of(server, async || builder().connect(&url).await).await
 }
 
@@ -149,7 +149,7 @@ pub async fn tls() -> Option<Backend> {
 
 pub async fn quorum() -> Option<Backend> {
     let servers = Servers::start(3);
-    let url = format!("redis+quorum://{}", hosts(&servers.urls()));
+    let url = format!("redis+quorum://{}{NO_GRACE}", hosts(&servers.urls()));
     let backend = Backend::of(servers, async || builder().connect(&url).await).await?;
     Some(Backend {
         is_quorum: true,
@@ -183,7 +183,7 @@ pub async fn cluster_tls() -> Option<Backend> {
     })?;
     let (cluster, authority) = &*servers;
     let urls: Vec<_> = cluster.nodes.iter().map(Server::tls_url).collect();
-    let url = format!("rediss+cluster://{}", hosts(&urls));
+    let url = format!("rediss+cluster://{}{NO_GRACE}", hosts(&urls));
     let root = authority.root();
     let locker = async || trusting(&root).connect(&url).await;
     Backend::of(Arc::clone(&servers), locker).await
@@ -218,7 +218,7 @@ pub async fn sentinel_tls() -> Option<Backend> {
     })?;
     let (set, authority) = &*servers;
     let urls: Vec<_> = set.sentinels.iter().map(Server::tls_url).collect();
-    let url = format!("rediss+sentinel://{}/{MASTER}", hosts(&urls));
+    let url = format!("rediss+sentinel://{}/{MASTER}{NO_GRACE}", hosts(&urls));
     let root = authority.root();
     let locker = async || trusting(&root).connect(&url).await;
     Backend::of(Arc::clone(&servers), locker).await

@@ -78,7 +78,10 @@ async fn assert_few_requests(
     let link = slow_link(&server);
     let holder = builder().connect(server.url()).await.unwrap();
     let held = whole(&holder).lock().await.unwrap();
-    let locker = builder().connect(link.url() + query).await.unwrap();
+    let locker = builder()
+        .connect(testkit::bare(link.url()) + query)
+        .await
+        .unwrap();
     let crowd = gather(&server, &part(&locker), CROWD).await;
 
     let before = scripts(&server);

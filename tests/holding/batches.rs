@@ -306,7 +306,7 @@ async fn release_polled_once(server: &Server, locker: &Locker, before_sending: i
 #[tokio::test]
 async fn requests_are_not_batched_over_resp2() {
     let server = Server::start();
-    let url = format!("{}?protocol=resp2", server.url());
+    let url = format!("{}?protocol=resp2", testkit::bare(server.url()));
     let locker = Locker::connect(url).await.unwrap();
     load_scripts(&locker).await;
     let locks = locks(&locker, MANY);

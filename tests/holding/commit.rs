@@ -59,7 +59,7 @@ async fn commit_returns_the_same_result_as_the_plain_pipeline() {
     type Stream = Vec<(String, Vec<(String, String)>)>;
     let server = Server::start();
     for query in ["", "?protocol=resp2"] {
-        let url = format!("{}{query}", server.url());
+        let url = format!("{}{query}", bare(server.url()));
         let locker = &Locker::connect(url).await.unwrap();
         let at = &server;
         assert_same_result::<()>(locker, at, pipe().set("a", 1)).await;

@@ -442,14 +442,14 @@ async fn resp3_is_tried_again_after_a_transient_hello_failure() {
 async fn a_url_that_asks_for_resp2_gets_it() {
     let server = Server::start();
     for query in ["?protocol=2", "?protocol=resp2"] {
-        let url = format!("{}{query}", server.url());
+        let url = format!("{}{query}", bare(server.url()));
         let locker = Locker::connect(&url).await.unwrap();
         let blocking = std::thread::spawn(move || blocking::Locker::connect(url).unwrap());
         drop(locker.mutex(unique_key()).lock().await.unwrap());
         drop(blocking.join().unwrap());
     }
     assert_eq!(server.calls("hello"), 0);
-    let url = format!("{}?protocol=resp3", server.url());
+    let url = format!("{}?protocol=resp3", bare(server.url()));
     Locker::connect(url).await.unwrap();
     assert!(server.calls("hello") > 0);
 }
@@ -499,7 +499,7 @@ async fn a_user_without_permission_to_ping_can_lock() {
     silent.swallow_pushes();
     for place in [
         server.url(),
-        format!("{}?protocol=resp2", server.url()),
+        format!("{}?protocol=resp2", bare(server.url())),
         silent.url(),
     ] {
         let url = place.replace("127.0.0.1", "ann:pw@127.0.0.1");
@@ -591,7 +591,7 @@ async fn reconnects_back_off_if_the_server_closes_immediately() {
 async fn p13_a_request_is_retried_if_its_connection_was_closed_while_idle() {
     let server = Server::start();
     for query in ["", "?protocol=resp2"] {
-        let url = format!("{}{query}", server.url());
+        let url = format!("{}{query}", bare(server.url()));
         let locker = Locker::connect(&url).await.unwrap();
         let lock = locker.mutex(unique_key()).ttl(TTL);
         // Nothing is awaited between this and the next call, so the connection's task has not

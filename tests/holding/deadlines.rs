@@ -230,7 +230,7 @@ async fn p3_the_keys_outlast_every_guard_with_and_without_pushes() {
     let server = Server::start();
     let resp3 = builder().connect(server.url()).await.unwrap();
     let resp2 = builder()
-        .connect(server.url() + "?protocol=resp2")
+        .connect(bare(server.url()) + "?protocol=resp2")
         .await
         .unwrap();
     let servers = slice::from_ref(&server);

@@ -206,7 +206,7 @@ async fn many_releases_share_a_request() {
 async fn p6_locks_dropped_together_are_each_released_according_to_their_state() {
     let server = Server::start();
     // Without notifications, the guards do not know which keys were taken away.
-    let url = format!("{}?protocol=resp2", server.url());
+    let url = format!("{}?protocol=resp2", testkit::bare(server.url()));
     let locker = lenient_builder().connect(url).await.unwrap();
     let other = lenient_builder().connect(server.url()).await.unwrap();
     let locks = [

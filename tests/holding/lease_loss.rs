@@ -259,7 +259,7 @@ impl Request {
 async fn unaware_locker(server: &Server) -> Locker {
     let builder = Locker::builder().ttl(Duration::from_secs(600));
     builder
-        .connect(format!("{}?protocol=resp2", server.url()))
+        .connect(format!("{}?protocol=resp2", testkit::bare(server.url())))
         .await
         .unwrap()
 }

@@ -29,7 +29,7 @@ async fn p13_leases_and_waiters_survive_a_proxy_that_closes_idle_connections() {
     let server = Server::start();
     let proxy = HaProxy::in_front_of(server.port, IDLE);
     let check = async |query: &str| {
-        let url = format!("{}{query}", proxy.url());
+        let url = format!("{}{query}", bare(proxy.url()));
         let (a, b) = (Locker::connect(&url).await, Locker::connect(&url).await);
         let (a, b) = (a.unwrap(), b.unwrap());
         let key = unique_key();
@@ -89,7 +89,7 @@ async fn p13_leases_and_waiters_survive_a_firewall_that_silently_drops_connectio
     let check = async |query: &str| {
         let server = Server::start();
         let proxy = Proxy::in_front_of(server.port);
-        let url = format!("{}{query}", proxy.url());
+        let url = format!("{}{query}", bare(proxy.url()));
         let (a, b) = (Locker::connect(&url).await, Locker::connect(&url).await);
         let (a, b) = (a.unwrap(), b.unwrap());
         let key = unique_key();

@@ -15,7 +15,11 @@ async fn each_start_of_a_server_is_logged_once() {
     let mut server = Server::start();
     let name = format!("127.0.0.1:{}", server.port);
     let builder = Locker::builder().restart_grace(Duration::from_secs(3600));
-    let lock = builder.connect(server.url()).await.unwrap().mutex("k");
+    let lock = builder
+        .connect(bare(server.url()))
+        .await
+        .unwrap()
+        .mutex("k");
     for starts in 1..=2 {
         for _ in 0..3 {
             lock.try_lock().await.unwrap_err();

@@ -63,7 +63,7 @@ async fn connect_refuses_a_node_of_a_cluster_with_several_masters() {
     for servers in join_all(layouts.iter().map(|shares| cluster(shares))).await {
         for server in &servers {
             for query in ["", "?protocol=2"] {
-                let url = format!("{}{query}", server.url());
+                let url = format!("{}{query}", bare(server.url()));
                 let error = Locker::connect(&url).await.expect_err(
                     "a cluster node that owns only some of the slots should be refused",
                 );

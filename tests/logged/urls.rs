@@ -324,7 +324,7 @@ fn custom_ca_certificates_given_only_in_the_url_are_invalid() {
 async fn the_database_comes_from_the_url_path_or_a_sockets_db_option() {
     let server = Server::start();
     for url in [
-        format!("{}2", server.url()),
+        format!("{}2", testkit::bare(server.url())),
         format!("unix://{}?db=2", server.socket().display()),
     ] {
         let locker = Locker::connect(&url).await.unwrap();

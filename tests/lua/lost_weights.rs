@@ -139,7 +139,7 @@ async fn p1_a_writer_without_its_weight_is_not_kept_for_another_handover_window(
 async fn p1_a_grant_whose_weight_is_gone_is_not_accepted() {
     let server = Server::start();
     // Without pushes, a waiter finds out about its grant from a heartbeat.
-    let locker = Locker::connect(format!("{}?protocol=resp2", server.url())).await;
+    let locker = Locker::connect(format!("{}?protocol=resp2", bare(server.url()))).await;
     for lock in heavy_locks(&locker.unwrap()) {
         let first = lock.lock().await.unwrap();
         let key = first.key().to_owned();

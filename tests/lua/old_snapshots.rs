@@ -79,7 +79,7 @@ async fn p8_a_reader_that_waits_for_a_writer_in_the_snapshot_does_not_inherit_it
     let written = write(&ours).await;
     server.restart();
     // Over RESP2, the locker does not know when the server restarted.
-    let theirs = Locker::connect(format!("{}?protocol=resp2", server.url())).await;
+    let theirs = Locker::connect(format!("{}?protocol=resp2", bare(server.url()))).await;
     let reader = wait_for(&theirs.unwrap().reader(KEY));
     until_queued(&server, KEY, 1).await;
     // Expire the lease that was restored from the snapshot.

@@ -399,7 +399,7 @@ async fn p4_a_batched_renewal_loses_only_stolen_or_removed_mutexes() {
     let ttl = Duration::from_secs(60);
     let server = Server::start();
     // RESP2 has no change notifications, so it is the renewal that detects the loss.
-    let url = format!("{}?protocol=resp2", server.url());
+    let url = format!("{}?protocol=resp2", testkit::bare(server.url()));
     let locker = Locker::connect(url).await.unwrap();
     let mut guards = Vec::new();
     for _ in 0..GUARDS {

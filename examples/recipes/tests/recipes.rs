@@ -30,7 +30,7 @@ impl Program {
         let mut command = Command::new(path);
         command.args(arguments).process_group(0);
         command
-            .env("REDIS_URL", server.url())
+            .env("REDIS_URL", testkit::bare(server.url()))
             .env("RUST_BACKTRACE", "0");
         command.stdout(file.try_clone().unwrap()).stderr(file);
         let child = command.spawn().unwrap();

@@ -21,6 +21,7 @@ use super::*;
 use crate::backend::Backend;
 use crate::backend::quorum::{Member, Quorum, QuorumPushListener};
 use crate::backend::tests::faulty::{Faulty, InjectedFault};
+use crate::config::safety::Safety;
 use crate::config::tls::Certificates;
 use crate::table::LockTable;
 use crate::types::kind::Kind;
@@ -44,7 +45,7 @@ fn settings() -> Settings {
         address_map: None,
         resolver: Resolver::default(),
         counter_ttl: COUNTER_TTL,
-        replicas: None,
+        safety: Safety::default(),
         options: Options::default(),
     }
 }

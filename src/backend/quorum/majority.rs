@@ -144,16 +144,15 @@ impl Quorum {
     /// If a majority is only unavailable because some servers are in their `restart_grace` period,
     /// returns when enough of those periods will have ended.
     fn grace_before_majority(&self, faults: &[Fault]) -> Option<InGrace> {
-        let graces = faults.iter().filter_map(InGrace::of);
-        let mut ends: Vec<_> = graces.map(|grace| grace.end).collect();
-        ends.sort_unstable();
+        let mut graces: Vec<_> = faults.iter().filter_map(InGrace::of).collect();
+        graces.sort_unstable_by_key(|grace| grace.end);
         let missing = faults.len().saturating_sub(self.minority());
-        let end = *ends.get(missing.checked_sub(1)?)?;
-        if ends.len() == faults.len() {
-            Some(InGrace::until(end))
+        let last = *graces.get(missing.checked_sub(1)?)?;
+        if graces.len() == faults.len() {
+            Some(InGrace::until(last.end, last.is_explicit))
         } else {
             // A server that failed for another reason may recover sooner and complete the majority.
-            Some(InGrace::until_at_most(end))
+            Some(last.or_sooner())
         }
     }
 }

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::*;
 use crate::backend::tests::faulty::{Faulty, InjectedFault};
 use crate::backend::{Attempt, Claim, Fences, Grant, PushListener};
+use crate::config::safety::Safety;
 use crate::config::tls::Certificates;
 use crate::error::Cause;
 use crate::table::{Arrival, Entry, GrantedClaim, KeyState, LocalUser, NextStep};
@@ -75,7 +76,7 @@ impl Fixture {
             address_map: None,
             resolver: Resolver::default(),
             counter_ttl: COUNTER_TTL,
-            replicas: None,
+            safety: Safety::default(),
             options: Options::default(),
         };
         let core = LockerCore::new(Handle::current(), store.clone(), keys, clock, settings);

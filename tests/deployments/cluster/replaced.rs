@@ -50,7 +50,7 @@ impl Connected {
         let map = move |host: &str, port| (host.to_owned(), *map.get(&port).unwrap_or(&port));
         let locker = builder()
             .address_map(map)
-            .cluster([name.url() + url_options])
+            .cluster([testkit::bare(name.url()) + url_options])
             .await;
         Self {
             locker: locker.unwrap(),

@@ -37,7 +37,7 @@ async fn p13_the_first_call_after_a_silent_drop_succeeds() {
     let calls = ["try_lock_for", "many", "holder", "unlock", "commit", "list"];
     let first_call = async |call: &str, query: &str| {
         let proxy = Proxy::in_front_of(server.port);
-        let locker = Locker::connect(proxy.url() + query).await?;
+        let locker = Locker::connect(bare(proxy.url()) + query).await?;
         let guard = hold_until_idle(&locker).await;
         proxy.blackhole_connections();
         let try_for_a_second = async |lock: redlease::Lock| {
@@ -206,7 +206,9 @@ async fn p13_a_commit_after_an_idle_time_outlasts_a_pause_of_writes() {
         return;
     }
     let builder = Locker::builder().command_timeout(DEADLINE);
-    let locker = builder.connect(server.url() + "?protocol=resp2").await;
+    let locker = builder
+        .connect(bare(server.url()) + "?protocol=resp2")
+        .await;
     let locker = locker.unwrap();
     let guard = hold_until_idle(&locker).await;
     server.command::<()>(&["CLIENT", "PAUSE", "2500", "WRITE"]);

@@ -99,7 +99,10 @@ impl Demoted {
         let (old, new) = (Server::start(), Server::start());
         let address = Proxy::in_front_of(old.port);
         let builder = Locker::builder().command_timeout(DEADLINE).ttl(DAY);
-        let reader = builder.clone().connect(address.url() + url_options).await;
+        let reader = builder
+            .clone()
+            .connect(testkit::bare(address.url()) + url_options)
+            .await;
         let reader = reader.unwrap();
         old.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]);
         address.redirect_to(new.port);
@@ -238,7 +241,10 @@ async fn p1_the_documented_client_kill_commands_move_lockers_off_the_old_master(
         let (old, new) = (Server::start(), Server::start());
         let address = Proxy::in_front_of(old.port);
         let builder = Locker::builder().command_timeout(DEADLINE).ttl(DAY);
-        let earlier = builder.clone().connect(address.url() + options).await;
+        let earlier = builder
+            .clone()
+            .connect(testkit::bare(address.url()) + options)
+            .await;
         let earlier = earlier.unwrap();
         address.redirect_to(new.port);
         for kill in documented_kill_commands() {

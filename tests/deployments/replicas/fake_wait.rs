@@ -37,7 +37,7 @@ async fn p14_eager_and_lazy_lockers_refuse_a_fake_wait() {
     let server = Server::start();
     let proxy = faking_proxy(&server);
     for options in ["", "?protocol=resp2"] {
-        let url = proxy.url() + options;
+        let url = testkit::bare(proxy.url()) + options;
         assert_refused(builder().connect(&url).await);
         let lazy = builder().connect_lazily(&url).unwrap();
         assert_refused(lazy.mutex("k").lock().await);

@@ -167,7 +167,7 @@ async fn p14_unconfirmed_leases_expire_although_the_master_renews_them() {
 async fn p14_a_grant_from_a_process_without_the_option_waits_for_replicas() {
     let pair = Pair::start();
     let other = pair.plain_locker().await;
-    let without_pushes = format!("{}?protocol=resp2", pair.master.url());
+    let without_pushes = format!("{}?protocol=resp2", testkit::bare(pair.master.url()));
     for url in [pair.master.url(), without_pushes] {
         let locker = builder().connect(url).await.unwrap();
         let cases = [

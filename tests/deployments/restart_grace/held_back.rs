@@ -25,7 +25,7 @@ fn restart(server: &mut Server, proxy: &Proxy) {
 #[tokio::test]
 async fn p15_no_kind_of_lock_is_acquired_during_the_grace_period() {
     let server = Server::start();
-    let locker = with_grace(DAY).connect(server.url()).await.unwrap();
+    let locker = with_grace(DAY).connect(bare(server.url())).await.unwrap();
     for lock in each_kind(&locker) {
         let left = assert_in_grace(lock.try_lock().await);
         assert!(
@@ -40,14 +40,20 @@ async fn p15_no_kind_of_lock_is_acquired_during_the_grace_period() {
 fn p15_the_blocking_api_respects_the_grace_period() {
     let server = Server::start();
     let builder = blocking::Locker::builder().restart_grace(DAY);
-    assert_in_grace(builder.connect(server.url()).unwrap().mutex("k").try_lock());
+    assert_in_grace(
+        builder
+            .connect(bare(server.url()))
+            .unwrap()
+            .mutex("k")
+            .try_lock(),
+    );
 }
 
 #[tokio::test]
 async fn p15_no_acquire_joins_a_batch_of_releases() {
     let server = Server::start();
     let proxy = seemingly_old(&server);
-    let locker = with_grace(DAY).connect(proxy.url()).await.unwrap();
+    let locker = with_grace(DAY).connect(bare(proxy.url())).await.unwrap();
     let locks: Vec<_> = (0..16).map(|key| locker.mutex(key.to_string())).collect();
     // The first batch finds that the server does not have its script, and only the second batch
     // loads it.
@@ -74,7 +80,7 @@ async fn p15_no_acquire_joins_a_batch_of_releases() {
 async fn p15_a_holder_whose_key_survives_renews_and_releases() {
     let mut server = Server::with(&["--appendonly", "yes", "--appendfsync", "always"]);
     let proxy = seemingly_old(&server);
-    let locker = with_grace(DAY).connect(proxy.url()).await.unwrap();
+    let locker = with_grace(DAY).connect(bare(proxy.url())).await.unwrap();
     let mut guards = Vec::new();
     for lock in each_kind(&locker) {
         guards.push(lock.lock().await.unwrap());
@@ -98,7 +104,7 @@ async fn p15_into_lease_waits_for_a_grace_period_that_ends_within_the_lease() {
     let proxy = seemingly_old(&server);
     let grace = Duration::from_secs(60);
     let builder = with_grace(grace).outage_limit(Duration::from_secs(1));
-    let locker = builder.connect(proxy.url()).await.unwrap();
+    let locker = builder.connect(bare(proxy.url())).await.unwrap();
     let lock = locker.mutex("k").outage_limit(DEADLINE);
     let guard = locker.mutex("held").lock().await.unwrap();
     tell_uptime(&proxy, 57);
@@ -113,7 +119,7 @@ async fn p15_into_lease_fails_if_the_grace_period_outlasts_the_lease() {
     let server = Server::start();
     let proxy = seemingly_old(&server);
     let builder = with_grace(DAY).outage_limit(DAY);
-    let locker = builder.connect(proxy.url()).await.unwrap();
+    let locker = builder.connect(bare(proxy.url())).await.unwrap();
     let guard = locker.mutex("held").lock().await.unwrap();
     tell_true_uptime(&proxy);
     proxy.cut();
@@ -134,7 +140,7 @@ async fn p15_a_lease_that_a_snapshot_brings_back_is_not_adopted_again() {
     server.command::<()>(&["SAVE"]);
     let _adopted = join_all(leases.iter().map(|lease| giver.adopt(lease))).await;
     server.restart();
-    let late = with_grace(DAY).connect(server.url()).await.unwrap();
+    let late = with_grace(DAY).connect(bare(server.url())).await.unwrap();
     for lease in &leases {
         assert!(timeout(MOMENT, late.adopt(lease)).await.is_err());
         // The value was restored, so only the grace period prevented the adoption.
@@ -150,7 +156,7 @@ async fn p15_a_grant_from_a_restored_queue_yields_no_guard_and_is_cleaned_up() {
     // A process that does not use `restart_grace`.
     let holder = connect(&server).await.mutex("k").ttl(DAY).lock().await;
     let holder = holder.unwrap();
-    let locker = with_grace(DAY).connect(proxy.url()).await.unwrap();
+    let locker = with_grace(DAY).connect(bare(proxy.url())).await.unwrap();
     let lock = locker.mutex("k");
     let waiter = wait_for(&lock);
     until_queued(&server, "k", 1).await;
@@ -180,7 +186,7 @@ async fn p15_cluster_redirections_do_not_bypass_the_grace_period() {
             let port = if port == old_port { proxy_port } else { port };
             (host.to_owned(), port)
         })
-        .cluster([cluster.nodes[2].url()])
+        .cluster([bare(cluster.nodes[2].url())])
         .await
         .unwrap();
     let key = cluster.key_at(0);

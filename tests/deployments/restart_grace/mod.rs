@@ -1,9 +1,11 @@
 //! `Builder::restart_grace` (P15).
 
+mod automatic;
 mod held_back;
 mod overlaps;
 mod quorum;
 mod refusals;
+mod urls;
 mod waiting;
 
 use std::fmt::Debug;

@@ -16,8 +16,9 @@ async fn assert_grace_ends_overlap(
 ) {
     // The first holder has no grace period, so the test does not have to wait one out after the
     // initial start. It does not renew, so it does not notice the restart before its lease expires.
-    let first = |ttl| Locker::builder().ttl(ttl).auto_renew(false);
-    let overlaps = scenario(first(DAY), Locker::builder()).await;
+    let without_grace = || Locker::builder().restart_grace(Duration::ZERO);
+    let first = |ttl| without_grace().ttl(ttl).auto_renew(false);
+    let overlaps = scenario(first(DAY), without_grace()).await;
     assert!(
         overlaps,
         "without restart_grace, the scenario should produce two holders"
@@ -44,9 +45,11 @@ async fn overlaps(earlier: &LockGuard, lock: Lock) -> bool {
 async fn behind_a_silent_link(first: Builder, second: Builder, lock: fn(&Locker) -> Lock) -> bool {
     let mut server = Server::start();
     let link = Proxy::in_front_of(server.port);
-    let first = first.flush_timeout(Duration::ZERO).connect(link.url());
+    let first = first
+        .flush_timeout(Duration::ZERO)
+        .connect(bare(link.url()));
     let guard = lock(&first.await.unwrap()).lock().await.unwrap();
-    let second = second.connect(server.url()).await.unwrap();
+    let second = second.connect(bare(server.url())).await.unwrap();
     link.hold();
     server.restart();
     overlaps(&guard, lock(&second)).await
@@ -72,10 +75,10 @@ async fn p15_no_overlap_with_a_multi_key_holder_behind_a_silent_link() {
 async fn p15_no_overlap_between_a_writer_and_a_waiter_queued_before_the_restart() {
     assert_grace_ends_overlap(SHORT, async |first, second| {
         let mut server = Server::start();
-        let second = second.connect(server.url()).await.unwrap();
+        let second = second.connect(bare(server.url())).await.unwrap();
         // Wait out the grace period after the initial start, so that the waiter can join the queue.
         drop(second.mutex("other").lock().await.unwrap());
-        let first = first.connect(server.url()).await.unwrap();
+        let first = first.connect(bare(server.url())).await.unwrap();
         let guard = first.writer("k").lock().await.unwrap();
         let waiter = wait_for(&second.writer("k"));
         eventually("the waiter is in the queue, or the guard is lost", || {
@@ -93,13 +96,13 @@ async fn p15_no_overlap_between_a_writer_and_a_waiter_queued_before_the_restart(
 async fn p15_no_overlap_after_restoring_a_snapshot_from_before_the_acquire() {
     assert_grace_ends_overlap(SHORT, async |first, second| {
         let mut server = Server::start();
-        let first = first.connect(server.url()).await.unwrap();
+        let first = first.connect(bare(server.url())).await.unwrap();
         let lock = first.permits("k", 2, 3);
         lock.lock().await.unwrap().unlock().await.unwrap();
         server.command::<()>(&["SAVE"]);
         let guard = lock.lock().await.unwrap();
         server.restart();
-        let second = second.connect_lazily(server.url()).unwrap();
+        let second = second.connect_lazily(bare(server.url())).unwrap();
         overlaps(&guard, second.permits("k", 2, 3)).await
     })
     .await;
@@ -114,8 +117,14 @@ async fn p15_no_overlap_if_a_master_restarts_before_the_sentinels_notice() {
             down_after: Duration::from_secs(600),
             ..SentinelOptions::default()
         });
-        let first = first.sentinel(deployment.urls(), MASTER).await.unwrap();
-        let second = second.sentinel(deployment.urls(), MASTER).await.unwrap();
+        let first = first
+            .sentinel(deployment.urls().iter().map(bare), MASTER)
+            .await
+            .unwrap();
+        let second = second
+            .sentinel(deployment.urls().iter().map(bare), MASTER)
+            .await
+            .unwrap();
         let guard = first.writer("k").lock().await.unwrap();
         // Replication may leave a snapshot in the master's directory.
         deployment.servers[0].kill();
@@ -136,8 +145,14 @@ async fn p15_no_overlap_if_a_cluster_master_restarts() {
             node_timeout: Duration::from_secs(10),
             ..ClusterOptions::default()
         });
-        let first = first.cluster(cluster.urls()).await.unwrap();
-        let second = second.cluster(cluster.urls()).await.unwrap();
+        let first = first
+            .cluster(cluster.urls().iter().map(bare))
+            .await
+            .unwrap();
+        let second = second
+            .cluster(cluster.urls().iter().map(bare))
+            .await
+            .unwrap();
         let key = cluster.key_at(1);
         let guard = first.writer(&key).lock().await.unwrap();
         cluster.nodes[1].restart();
@@ -155,10 +170,17 @@ async fn p15_no_overlap_if_a_server_of_a_bare_majority_restarts() {
         // The server that the holder cannot reach is past its grace period, so it votes
         // immediately.
         let old = super::seemingly_old(&servers.0[2]);
-        let urls = [servers.0[0].url(), servers.0[1].url(), old.url()];
+        let urls = [
+            bare(servers.0[0].url()),
+            bare(servers.0[1].url()),
+            bare(old.url()),
+        ];
         let second = second.quorum(urls).await.unwrap();
         let first = first.flush_timeout(Duration::ZERO);
-        let first = first.quorum(links.iter().map(Proxy::url)).await.unwrap();
+        let first = first
+            .quorum(links.iter().map(Proxy::url).map(bare))
+            .await
+            .unwrap();
         let guard = first.mutex("k").lock().await.unwrap();
         links[0].hold();
         servers.0[0].restart();

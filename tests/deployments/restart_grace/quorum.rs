@@ -16,7 +16,7 @@ async fn p15_the_others_vote_while_a_minority_is_in_its_grace() {
     for young in &proxies {
         tell_true_uptime(young);
         let connect = async || {
-            let locker = with_grace(DAY).quorum(proxies.iter().map(Proxy::url));
+            let locker = with_grace(DAY).quorum(proxies.iter().map(Proxy::url).map(bare));
             locker.await.unwrap()
         };
         let key = unique_key();
@@ -47,7 +47,9 @@ async fn p15_a_call_waits_only_until_a_majority_has_left_its_grace() {
     }
     let start = Instant::now();
     let builder = with_grace(DAY).outage_limit(SHORT);
-    let locker = builder.quorum(proxies.iter().map(Proxy::url)).await;
+    let locker = builder
+        .quorum(proxies.iter().map(Proxy::url).map(bare))
+        .await;
     let _guard = done(wait_for(&locker.unwrap().mutex("k"))).await;
     assert!(start.elapsed() >= Duration::from_secs(3));
 }
@@ -56,7 +58,11 @@ async fn p15_a_call_waits_only_until_a_majority_has_left_its_grace() {
 async fn p15_a_call_does_not_poll_the_minority_while_a_majority_is_in_its_grace() {
     let servers = Servers::start(3);
     let old = seemingly_old(&servers.0[2]);
-    let urls = [servers.0[0].url(), servers.0[1].url(), old.url()];
+    let urls = [
+        bare(servers.0[0].url()),
+        bare(servers.0[1].url()),
+        bare(old.url()),
+    ];
     let locker = with_grace(DAY).quorum(urls).await.unwrap();
     let lock = locker.mutex("k");
     assert!(assert_in_grace(lock.try_lock().await) > 86_400);
@@ -86,7 +92,7 @@ async fn p15_a_recovered_server_completes_a_majority_during_anothers_grace_perio
     let servers = Servers::start(3);
     let (up, down) = (seemingly_old(&servers.0[1]), seemingly_old(&servers.0[2]));
     down.refuse();
-    let urls = [servers.0[0].url(), up.url(), down.url()];
+    let urls = [bare(servers.0[0].url()), bare(up.url()), bare(down.url())];
     let lock = with_grace(DAY).quorum(urls).await.unwrap().mutex("k");
     let waiter = wait_for(&lock);
     until_in_grace(&lock).await;
@@ -98,7 +104,11 @@ async fn p15_a_recovered_server_completes_a_majority_during_anothers_grace_perio
 async fn p13_a_majority_that_is_down_is_an_outage_although_the_rest_is_in_its_grace() {
     let mut servers = Servers::start(3);
     let builder = with_grace(DAY).outage_limit(SHORT);
-    let lock = builder.quorum(servers.urls()).await.unwrap().mutex("k");
+    let lock = builder
+        .quorum(servers.urls().iter().map(bare))
+        .await
+        .unwrap()
+        .mutex("k");
     servers.0[1].kill();
     servers.0[2].kill();
     // The error names each server, once the locker has noticed that they are gone.

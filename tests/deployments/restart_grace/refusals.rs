@@ -74,12 +74,12 @@ async fn a_server_that_does_not_report_its_uptime_is_refused() {
     let proxy = Proxy::in_front_of(server.port);
     for info in ["redis_version:7.0.15", "uptime_in_seconds:long", ""] {
         proxy.replace("INFO", &["ECHO", info]);
-        let outcome = with_grace(DAY).connect(proxy.url()).await;
+        let outcome = with_grace(DAY).connect(bare(proxy.url())).await;
         assert_refused(outcome, "uptime_in_seconds");
     }
     let proxy = Proxy::in_front_of(server.port);
     proxy.answer("INFO", "ERR unknown command 'INFO'");
-    assert_refused(with_grace(DAY).connect(proxy.url()).await, "INFO");
+    assert_refused(with_grace(DAY).connect(bare(proxy.url())).await, "INFO");
 }
 
 #[tokio::test]
@@ -87,8 +87,10 @@ async fn a_server_that_does_not_report_its_uptime_is_refused() {
 async fn a_proxy_that_hangs_up_on_info_is_refused() {
     let server = Server::start();
     let twemproxy = Twemproxy::in_front_of(&[server.port]);
-    assert_refused(with_grace(DAY).connect(twemproxy.url()).await, "INFO");
-    let lazy = with_grace(DAY).connect_lazily(twemproxy.url()).unwrap();
+    assert_refused(with_grace(DAY).connect(bare(twemproxy.url())).await, "INFO");
+    let lazy = with_grace(DAY)
+        .connect_lazily(bare(twemproxy.url()))
+        .unwrap();
     assert_refused(lazy.mutex("k").lock().await, "INFO");
 }
 
@@ -97,7 +99,7 @@ async fn p13_a_disconnect_on_info_after_an_earlier_success_is_unavailable() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     proxy.refuse_hello();
-    let locker = with_grace(DAY).connect(proxy.url()).await.unwrap();
+    let locker = with_grace(DAY).connect(bare(proxy.url())).await.unwrap();
     proxy.answer("INFO", "");
     proxy.cut();
     let before = proxy.accepted();
@@ -130,7 +132,10 @@ fn sharded() -> (Proxy, impl Sized) {
 #[tokio::test]
 async fn p15_a_sharding_proxy_is_refused() {
     let (proxy, _behind) = sharded();
-    assert_refused(with_grace(DAY).connect(proxy.url()).await, "the uptime");
+    assert_refused(
+        with_grace(DAY).connect(bare(proxy.url())).await,
+        "the uptime",
+    );
 }
 
 #[tokio::test]
@@ -139,7 +144,7 @@ async fn p15_a_sharding_proxy_does_not_vote_in_a_quorum() {
     let servers = [Server::start(), Server::start()];
     let [first, second] = servers.each_ref().map(seemingly_old);
     let builder = with_grace(DAY).outage_limit(MOMENT);
-    let urls = [sharded.url(), first.url(), second.url()];
+    let urls = [bare(sharded.url()), bare(first.url()), bare(second.url())];
     let locker = builder.quorum(urls).await.unwrap();
     second.refuse();
     let attempts = async { while locker.mutex(unique_key()).try_lock().await.is_ok() {} };

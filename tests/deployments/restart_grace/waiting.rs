@@ -16,7 +16,7 @@ async fn p15_a_thousand_waiters_outlast_a_grace_period_longer_than_their_outage_
     let start = Instant::now();
     let server = Server::start();
     let builder = with_grace(2 * SHORT).outage_limit(SHORT);
-    let locker = builder.connect(server.url()).await.unwrap();
+    let locker = builder.connect(bare(server.url())).await.unwrap();
     let locks = each_kind(&locker).into_iter().cycle().take(1000);
     let waiters = locks
         .map(|lock| tokio::spawn(async move { lock.lock().await.map(|_guard| start.elapsed()) }));
@@ -50,7 +50,7 @@ async fn p15_waiters_send_no_requests_and_fail_when_the_locker_closes() {
 #[tokio::test]
 async fn p13_a_call_whose_limit_ends_in_the_grace_is_unavailable_and_not_taken() {
     let server = Server::start();
-    let locker = with_grace(DAY).connect(server.url()).await.unwrap();
+    let locker = with_grace(DAY).connect(bare(server.url())).await.unwrap();
     let calls = each_kind(&locker).map(async |lock| {
         let start = Instant::now();
         assert_in_grace(lock.try_lock_for(MOMENT).await);
@@ -68,7 +68,11 @@ async fn p13_a_call_whose_limit_ends_in_the_grace_is_unavailable_and_not_taken()
 async fn p13_a_server_that_goes_down_in_its_grace_is_an_outage() {
     let mut server = Server::start();
     let builder = with_grace(DAY).outage_limit(MOMENT);
-    let lock = builder.connect(server.url()).await.unwrap().mutex("k");
+    let lock = builder
+        .connect(bare(server.url()))
+        .await
+        .unwrap()
+        .mutex("k");
     let mut calls = [Box::pin(lock.lock()), Box::pin(lock.lock())];
     calls.iter_mut().for_each(poll_pending);
     server.kill();

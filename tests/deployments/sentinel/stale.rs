@@ -102,7 +102,9 @@ async fn a_sentinel_used_as_a_server_is_refused_with_a_hint() {
     let master = Server::start();
     let sentinel = sentinel_of(&master, 0);
     for query in ["", "?protocol=2"] {
-        let error = Locker::connect(sentinel.url() + query).await.unwrap_err();
+        let error = Locker::connect(testkit::bare(sentinel.url()) + query)
+            .await
+            .unwrap_err();
         let Error::Refused { source, .. } = &error else {
             panic!("{error:?}");
         };

@@ -41,7 +41,7 @@ async fn p5_a_patient_renewal_is_not_resent_for_a_released_lock() {
     let server = Server::start();
     let withholding = Proxy::in_front_of(server.port);
     let link = Proxy::in_front_of(withholding.port());
-    let url = link.url() + "?protocol=resp2";
+    let url = testkit::bare(link.url()) + "?protocol=resp2";
     let locker = scaled_down().connect(url).await.unwrap();
     // The readers usually share a request, whereas the mutex has its own.
     let locks = [locker.mutex("m"), locker.reader("k"), locker.reader("k")];
@@ -75,7 +75,7 @@ async fn p5_a_patient_renewal_is_not_resent_after_noscript_for_a_released_lock()
     let server = Server::start();
     let refusing = Proxy::in_front_of(server.port);
     let link = Proxy::in_front_of(refusing.port());
-    let url = link.url() + "?protocol=resp2";
+    let url = testkit::bare(link.url()) + "?protocol=resp2";
     let locker = scaled_down().connect(url).await.unwrap();
     // A request only outlives a release if another lease shares it. Leases that were renewed at the
     // same time usually do.

@@ -70,7 +70,7 @@ async fn p1_a_patient_reply_is_discarded_once_the_slot_map_names_another_master(
     // The address map does not apply to a seed, so give the seed an address of its own.
     let seed = Proxy::in_front_of(cluster.nodes[old].port);
     // With RESP3, the old master would also end our subscription, which discards all replies.
-    let seed = seed.url() + "?protocol=resp2";
+    let seed = testkit::bare(seed.url()) + "?protocol=resp2";
     let connect = async |builder: Builder| builder.cluster([seed]).await.unwrap();
     let failover = async |old_link: &Proxy| {
         cluster.failover(1 - old).await;
@@ -89,7 +89,7 @@ async fn p13_a_patient_reply_is_discarded_once_a_moved_host_has_renewed_the_leas
     let withholding = Proxy::in_front_of(old.port);
     let host = Proxy::in_front_of(withholding.port());
     // Without RESP3, the locker cannot tell that the host name has moved.
-    let url = host.url() + "?protocol=resp2";
+    let url = testkit::bare(host.url()) + "?protocol=resp2";
     let locker = scaled_down().connect(url).await.unwrap();
     let guard = hold(locker.mutex("k")).await;
     let () = new.command(&["SET", "k", guard.value(), "EX", "60"]);

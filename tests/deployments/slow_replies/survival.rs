@@ -19,7 +19,7 @@ async fn p13_every_kind_of_lock_is_renewed_while_replies_are_slow() {
     let cases = ["", "?protocol=resp2"].map(|options| (options, [Server::start()]));
     join_all(cases.iter().map(async |(options, server)| {
         let links = Links::to(server);
-        let url = links.proxies[0].url() + options;
+        let url = testkit::bare(links.proxies[0].url()) + options;
         let locker = scaled_down().connect(url).await.unwrap();
         assert_renewed_slowly(&links, &each_kind(&locker)).await;
     }))

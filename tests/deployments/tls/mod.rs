@@ -114,7 +114,7 @@ async fn locking_works_with_a_trusted_server() {
     let authority = Authority::new();
     let server = server!(Tls::new(&authority, authority.server()));
     let by_name = server.tls_url().replace("127.0.0.1", "localhost");
-    let resp2 = format!("{}?protocol=resp2", server.tls_url());
+    let resp2 = format!("{}?protocol=resp2", testkit::bare(server.tls_url()));
     for url in [server.tls_url(), by_name, resp2] {
         let locker = trusting(&authority)
             .connect(&url)
@@ -192,7 +192,7 @@ async fn a_missing_client_certificate_is_refused() {
     let authority = Authority::new();
     let tls = Tls::new(&authority, authority.server()).with_client_auth();
     let server = server!(tls.clone());
-    let resp2 = format!("{}?protocol=resp2", server.tls_url());
+    let resp2 = format!("{}?protocol=resp2", testkit::bare(server.tls_url()));
     for _ in 0..5 {
         for url in [&server.tls_url(), &resp2] {
             assert_refused(trusting(&authority), url, "CertificateRequired").await;

@@ -224,7 +224,10 @@ async fn no_error_shows_a_part_of_a_private_key() {
         |text| on_one_line(&text[..text.len() - 30]),
     ];
     // With `#insecure`, the key is parsed by the `redis` crate.
-    let urls = [server.tls_url(), format!("{}#insecure", server.tls_url())];
+    let urls = [
+        server.tls_url(),
+        format!("{}#insecure", testkit::bare(server.tls_url())),
+    ];
     let mut errors = Vec::new();
     for (save, url) in savings
         .iter()

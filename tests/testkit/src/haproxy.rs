@@ -9,6 +9,7 @@ use tempfile::TempDir;
 
 use crate::launch::Port;
 use crate::process::{becomes_ready, kill_and_wait, output_in, spawn_in, system_command};
+use crate::url::NO_GRACE;
 
 /// An HAProxy in TCP mode on a free loopback port. It is killed on drop.
 #[derive(Debug)]
@@ -58,7 +59,7 @@ impl HaProxy {
 
     /// Returns the proxy's URL.
     pub fn url(&self) -> String {
-        format!("redis://{}/", self.server())
+        format!("redis://{}/{NO_GRACE}", self.server())
     }
 }
 

@@ -36,6 +36,7 @@ mod servers;
 mod slots;
 mod tls;
 mod twemproxy;
+mod url;
 mod wait;
 
 pub use capabilities::{report_retry, report_skip};
@@ -58,4 +59,5 @@ pub use servers::Servers;
 pub use slots::{key_in, slot_of};
 pub use tls::{Identity, Tls};
 pub use twemproxy::Twemproxy;
+pub use url::{NO_GRACE, bare};
 pub use wait::{DEADLINE, eventually, eventually_blocking, rounds, unique_key};

@@ -16,6 +16,7 @@ use crate::descriptors::raise_soft_limit;
 use crate::launch::{ATTEMPTS, Launch, Port, SOCKET, second_port, wait_until_up};
 use crate::network::{Network, Relay};
 use crate::process::{freeze, kill_and_wait, output_in, terminate, thaw};
+use crate::url::NO_GRACE;
 use crate::wait::DEADLINE;
 
 /// A server with its own folder, which listens on a free loopback port and a Unix socket. It is
@@ -70,7 +71,7 @@ impl Server {
 
     /// Returns the server's TCP URL.
     pub fn url(&self) -> String {
-        format!("redis://{}:{}/", self.launch.host(), self.port)
+        format!("redis://{}:{}/{NO_GRACE}", self.launch.host(), self.port)
     }
 
     /// Returns the server's TLS URL. Panics if it was started without TLS.
@@ -79,7 +80,11 @@ impl Server {
             self.launch.has_tls(),
             "`tls_url` needs a server that was started with TLS"
         );
-        format!("rediss://{}:{}/", self.launch.host(), self.tls_port())
+        format!(
+            "rediss://{}:{}/{NO_GRACE}",
+            self.launch.host(),
+            self.tls_port()
+        )
     }
 
     /// Returns the port on which the server listens with TLS, if TLS is enabled.

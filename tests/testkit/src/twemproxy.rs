@@ -8,6 +8,7 @@ use tempfile::TempDir;
 
 use crate::launch::{Port, second_port};
 use crate::process::{becomes_ready, kill_and_wait, output_in, spawn_in, system_command};
+use crate::url::NO_GRACE;
 
 /// A twemproxy on a free loopback port. It is killed on drop.
 #[derive(Debug)]
@@ -31,7 +32,7 @@ impl Twemproxy {
 
     /// Returns the proxy's URL.
     pub fn url(&self) -> String {
-        format!("redis://127.0.0.1:{}/", self.port.number)
+        format!("redis://127.0.0.1:{}/{NO_GRACE}", self.port.number)
     }
 
     fn start(servers: &[u16], more_settings: &str) -> Self {

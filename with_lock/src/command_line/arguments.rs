@@ -124,7 +124,7 @@ pub(crate) struct Run {
     pub(crate) hold_at_least: Option<Duration>,
 
     /// Terminate COMMAND after this long and exit with 74 [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_limit)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     pub(crate) max_hold: Option<Duration>,
 
     /// How long to wait between SIGTERM and SIGKILL when terminating COMMAND
@@ -137,7 +137,7 @@ pub(crate) struct Run {
     pub(crate) replicas: Option<u32>,
 
     /// Do not lock on a server that has been up for less than this. Set it to the longest --ttl in
-    /// use
+    /// use. By default, a server that has just started is awaited for 2s, and 0 turns that off
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) restart_grace: Option<Duration>,
 
@@ -375,6 +375,15 @@ impl Run {
             Some(line) => vec!["/bin/sh".into(), "-c".into(), line.clone()],
             None => self.command.clone(),
         }
+    }
+}
+
+/// Parses a duration, but rejects zero, because users of `timeout(1)` would expect it to mean "no
+/// limit".
+fn parse_limit(text: &str) -> Result<Duration, &'static str> {
+    match duration::parse(text)? {
+        Duration::ZERO => Err("the limit must not be zero; omit the option for no limit"),
+        limit => Ok(limit),
     }
 }
 

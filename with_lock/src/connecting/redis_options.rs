@@ -1,6 +1,7 @@
 //! The options that select the Redis deployment, and the code that creates a locker from them.
 
 use std::convert::Infallible;
+use std::time::Duration;
 use std::{env, slice};
 
 use clap::Args;
@@ -101,13 +102,14 @@ impl Client {
 }
 
 impl RedisOptions {
-    /// Creates a locker that connects on its first request, so that acquiring the lock can retry
-    /// while Redis is restarting.
+    /// Creates the locker for a subcommand.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
-        self.client_from(Locker::builder())
+        // It acquires nothing, but its TTL must not exceed a `restart_grace` in the URL.
+        self.client_from(Locker::builder().ttl(Duration::from_millis(10)))
     }
 
-    /// Like [`client`](Self::client), but starts from the settings in `builder`.
+    /// Creates a locker that connects on its first request, so that acquiring the lock can retry
+    /// while Redis is restarting.
     pub(crate) fn client_from(&self, builder: Builder) -> Result<Client, Failure> {
         let urls = self.urls()?;
         let deployment = self.deployment_in(&urls)?;

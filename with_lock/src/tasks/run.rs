@@ -97,16 +97,15 @@ impl Run {
     }
 
     fn builder(&self) -> Builder {
-        let builder = match self.replicas {
-            Some(count) => Locker::builder().wait_for_replicas(count),
-            None => Locker::builder(),
-        };
-        match self.restart_grace {
-            // The builder checks that its default TTL does not exceed the grace period, so set the
-            // TTL here as well as on the lock.
-            Some(grace) => builder.restart_grace(grace).ttl(self.ttl),
-            None => builder,
+        // The builder checks that its default TTL does not exceed the grace period.
+        let mut builder = Locker::builder().ttl(self.ttl);
+        if let Some(count) = self.replicas {
+            builder = builder.wait_for_replicas(count);
         }
+        if let Some(grace) = self.restart_grace {
+            builder = builder.restart_grace(grace);
+        }
+        builder
     }
 
     fn lock(&self, locker: &Locker) -> Lock {
@@ -122,8 +121,8 @@ impl Run {
             None => lock,
         };
         match self.hold_at_least {
-            Some(time) => lock.ttl(self.ttl).hold_at_least(time),
-            None => lock.ttl(self.ttl),
+            Some(time) => lock.hold_at_least(time),
+            None => lock,
         }
     }
 

@@ -20,9 +20,12 @@ pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_with_lock");
 /// Returns a command that runs `with_lock` against `server` with the arguments in `line`. It never
 /// runs in a terminal's foreground, even if the tests do.
 pub(crate) fn with_lock(server: &Server, line: &str) -> Command {
-    let mut command = Command::new(PROGRAM);
+    let mut command = on_server(server, Command::new(PROGRAM));
+    if line.contains("--restart-grace") {
+        command.env("REDIS_URL", testkit::bare(server.url()));
+    }
     command.args(line.split_whitespace());
-    on_server(server, command)
+    command
 }
 
 /// Returns a command that runs a shell line invoking `with_lock`, in the server's directory.

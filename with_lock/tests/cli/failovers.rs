@@ -1,5 +1,7 @@
 //! `--replicas` and `--restart-grace`.
 
+use std::time::{Duration, Instant};
+
 use testkit::{Replicated, Server, eventually_blocking};
 
 use crate::common::{End, PROGRAM, end_of, keys_left, run, with_lock};
@@ -91,6 +93,36 @@ fn p15_a_waiting_run_silently_waits_for_the_grace_period_to_end() {
 }
 
 #[test]
+fn by_default_a_run_waits_for_a_new_server_even_with_no_wait() {
+    let server = Server::start();
+    let began = Instant::now();
+    let line = format!("--no-wait --url {} job", testkit::bare(server.url()));
+    assert_ran_silently(&run(&server, &line, "echo in"));
+    assert!(began.elapsed() >= Duration::from_secs(2));
+    assert_ran_silently(&run(&server, "--restart-grace 0 job", "echo in"));
+}
+
+#[test]
+fn a_grace_period_in_the_url_applies_to_runs_and_does_not_disturb_subcommands() {
+    let server = Server::start();
+    let url = |grace: &str| {
+        format!(
+            "--url {}?restart_grace={grace}",
+            testkit::bare(server.url())
+        )
+    };
+    let end = run(&server, &format!("{} --no-wait job", url("1h")), "echo in");
+    assert_failed(&end, 69, "grants no locks");
+    assert_ran_silently(&run(
+        &server,
+        &format!("{} --ttl 2s job", url("2s")),
+        "echo in",
+    ));
+    let end = end_of(&mut with_lock(&server, &format!("list {}", url("2s"))));
+    assert_eq!((end.code, &*end.stderr), (Some(0), ""));
+}
+
+#[test]
 fn a_nested_run_has_its_own_options_and_never_waits_for_the_outer_one() {
     let set = Replicated::start(1);
     let master = &set.servers[0];
@@ -117,7 +149,15 @@ fn invalid_values_are_rejected_with_the_name_of_the_option() {
             "--replicas cannot be used with a quorum",
         ),
         ("--restart-grace soon", "--restart-grace"),
-        ("--restart-grace 0", "--restart-grace must be from"),
+        ("--restart-grace 1ms", "--restart-grace must be from"),
+        (
+            "--restart-grace 1m --url redis://a/?restart_grace=2m",
+            "a different value",
+        ),
+        (
+            "--replicas 1 --url redis://a/?wait_for_replicas=2",
+            "a different value",
+        ),
         ("--restart-grace 400d", "--restart-grace must be from"),
         ("--restart-grace 5s", "at most the --restart-grace of 5s"),
         ("--restart-grace 1m --ttl 2m", "at most the --restart-grace"),

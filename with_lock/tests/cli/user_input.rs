@@ -185,7 +185,10 @@ fn stray_characters_in_a_refused_password_are_diagnosed() {
     ] {
         for (line, query) in [("job -- true", ""), ("status job", "?protocol=resp2")] {
             let mut command = with_lock(&server, line);
-            command.env("REDIS_URL", format!("{}{query}", server.url()));
+            command.env(
+                "REDIS_URL",
+                format!("{}{query}", testkit::bare(server.url())),
+            );
             let end = end_of(command.env("REDIS_PASSWORD", password));
             check(&end, 77, words);
             assert!(!end.stderr.contains("hunter2"), "{end:?}");

@@ -33,7 +33,11 @@ fn other_warnings_are_shown_on_request() {
     let server = Server::start();
     let stderr_of = |line| {
         let mut command = with_lock(&server, line);
-        end_of(command.env("REDIS_URL", format!("{}?timeout=5", server.url()))).stderr
+        end_of(command.env(
+            "REDIS_URL",
+            format!("{}?timeout=5", testkit::bare(server.url())),
+        ))
+        .stderr
     };
     assert_eq!(stderr_of("job -- true"), "");
     for line in ["-v job -- true", "status -v job", "release -v --force job"] {

@@ -340,9 +340,12 @@ impl ClusterServers for Cluster {
         }
     }
 
+    fn masters(&self) -> Vec<Arc<Connections>> {
+        self.topology.read().connections.clone()
+    }
+
     fn any(&self, key: &str) -> Option<Arc<Connections>> {
-        let all = self.topology.read().connections.clone();
-        let mut candidates = self.owner_of(key).ok().into_iter().chain(all);
+        let mut candidates = self.owner_of(key).ok().into_iter().chain(self.masters());
         candidates.find(|known| known.responsive().is_some())
     }
 

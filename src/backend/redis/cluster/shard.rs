@@ -17,6 +17,7 @@ use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{is_rejection, server_error};
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::pool::endpoint::{Endpoint, Monitors};
+use crate::backend::redis::router::ClusterServers;
 use crate::error::Fault;
 use crate::types::key::tag_for_slot;
 
@@ -93,8 +94,7 @@ impl Monitors for Shard {
         let Some(cluster) = self.cluster.upgrade() else {
             return Box::pin(ready(false));
         };
-        let masters = cluster.topology.read().connections.clone();
-        let answers = masters.into_iter().map(move |master| async move {
+        let answers = cluster.masters().into_iter().map(move |master| async move {
             let ping = async { master.open(deadline).await?.ping(deadline).await };
             ping.await.is_ok()
         });

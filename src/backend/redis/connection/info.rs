@@ -22,6 +22,8 @@ pub(crate) struct ServerInfo {
     pub(crate) run_id: Option<String>,
     /// In seconds. It can be negative if the server's clock was set back.
     pub(crate) uptime: Option<i64>,
+    pub(crate) is_loading: bool,
+    pub(crate) is_cluster_node: bool,
     /// Whether the server may have started from persisted data.
     pub(crate) may_have_old_data: bool,
     /// The `maxmemory-policy`, if the server may evict locks.
@@ -86,6 +88,8 @@ impl ServerInfo {
         Self {
             run_id: text("run_id").filter(is_real),
             uptime: info.get("uptime_in_seconds"),
+            is_loading: info.get("loading") == Some(1),
+            is_cluster_node: info.get("cluster_enabled") == Some(1),
             may_have_old_data: !evidence_of_data.into_iter().all(is_zero),
             eviction: text("maxmemory_policy")
                 .filter(|policy| has_memory_limit && policy != "noeviction"),

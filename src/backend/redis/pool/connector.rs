@@ -310,12 +310,15 @@ impl Connector {
         target: &Target,
         deadline: Instant,
     ) -> Result<Connection, Fault> {
-        let mut connection = self.open_with_best_protocol(target, deadline).await?;
+        let connection = self.open_with_best_protocol(target, deadline).await?;
         if self.can_fail_over() {
             role::ensure_master(&connection, deadline).await?;
         }
-        if let Some(grace) = &self.options.restart_grace {
-            connection.grace_end = Some(grace.fetch_end(&connection, deadline).await?);
+        if self.endpoint.wants_pushes() {
+            self.options
+                .restart_grace
+                .apply_to(&connection, deadline)
+                .await?;
         }
         self.endpoint.admit(&connection, deadline).await?;
         if connection.replicas.is_explicit() {

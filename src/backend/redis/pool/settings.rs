@@ -25,7 +25,7 @@ pub(crate) struct ConnectOptions {
     /// Applied to addresses announced by a cluster or by Sentinel.
     pub(crate) address_map: Option<AddressMap>,
     pub(crate) resolver: Resolver,
-    pub(crate) restart_grace: Option<Arc<RestartGrace>>,
+    pub(crate) restart_grace: Arc<RestartGrace>,
     /// The count that `wait_for_replicas` has set, if any.
     pub(crate) replicas: Option<u32>,
 }
@@ -41,7 +41,7 @@ impl ConnectOptions {
             tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
             address_map: None,
             resolver,
-            restart_grace: None,
+            restart_grace: RestartGrace::new(None),
             replicas: None,
         }
     }

@@ -58,7 +58,7 @@ impl Server {
         let mut request = self.in_doubt.begin(slice::from_ref(claim));
         let mut batch_reply = None;
         if fences.count == 1 && in_flight.is_busy {
-            self.ensure_may_send(script, &connection)?;
+            self.ensure_may_send(script, &connection, deadline).await?;
             request.on_send(&connection);
             let op = BatchOp::Acquire {
                 floor: fences.first,

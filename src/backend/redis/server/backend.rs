@@ -39,6 +39,10 @@ impl Backend for Server {
         Box::pin(self.connect(watchdog, timeout))
     }
 
+    fn wait_until_usable(&self, timeout: Duration) -> BackendFuture<'_, ()> {
+        Box::pin(self.wait_until_usable(timeout))
+    }
+
     fn acquire<'a>(
         &'a self,
         claim: &'a Arc<Claim>,

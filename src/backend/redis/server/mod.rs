@@ -36,6 +36,7 @@ use std::time::Duration;
 
 use crate::backend::Claim;
 use crate::backend::redis::connection::push::MissingPushes;
+use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Scripts, ServerMode};
 use crate::backend::redis::server::in_doubt::InDoubtRequests;
@@ -47,6 +48,7 @@ pub(crate) struct Server {
     pub(super) prefix: String,
     clock: Clock,
     mode: ServerMode,
+    has_explicit_grace: bool,
     scripts: Arc<Scripts>,
     missing_pushes: MissingPushes,
     in_doubt: InDoubtRequests,
@@ -82,6 +84,7 @@ impl Server {
         mode: ServerMode,
         prefix: &str,
         counter_ttl: Duration,
+        options: &ConnectOptions,
     ) -> Self {
         Self {
             has_slots: AtomicBool::new(matches!(router, Router::Cluster(_))),
@@ -89,6 +92,7 @@ impl Server {
             prefix: prefix.to_owned(),
             clock,
             mode,
+            has_explicit_grace: options.restart_grace.is_explicit(),
             scripts: Arc::new(Scripts::new(counter_ttl)),
             missing_pushes: MissingPushes::default(),
             in_doubt: InDoubtRequests::default(),

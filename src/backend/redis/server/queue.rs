@@ -91,7 +91,8 @@ impl Server {
         deadline: Instant,
     ) -> Result<Option<Reply>, Fault> {
         let claim = &request.claims[0];
-        self.ensure_may_send(Script::SharedHeartbeats, &connection)?;
+        self.ensure_may_send(Script::SharedHeartbeats, &connection, deadline)
+            .await?;
         let data_age = (claim.kind == Kind::Reader).then(|| connection.data_age());
         let router = self.router.clone();
         let sender = GroupSender {

@@ -3,10 +3,13 @@
 //! Renewals, checks, releases and quorum repairs are still allowed. They only affect holders that
 //! acquired their lock before the restart, or from other servers.
 
-use tokio::time::Instant;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
 
 use crate::backend::InGrace;
 use crate::backend::redis::connection::Connection;
+use crate::backend::redis::pool::restart_grace::begin_once_loaded;
 use crate::backend::redis::script::{Script, ServerMode};
 use crate::backend::redis::server::Server;
 use crate::error::Fault;
@@ -17,22 +20,43 @@ impl Server {
     ///
     /// Nothing is sent during the grace period, so no redirection tells us if a cluster master has been
     /// demoted. Its callers can therefore keep waiting until the period ends.
-    pub(super) fn ensure_may_send(
+    pub(super) async fn ensure_may_send(
         &self,
         script: Script,
         connection: &Connection,
+        deadline: Instant,
     ) -> Result<(), Fault> {
-        let Some(end) = connection
-            .grace_end
-            .filter(|_| self.waits_for_grace(script))
-        else {
+        if !self.waits_for_grace(script) {
             return Ok(());
-        };
+        }
         // A quorum also uses servers that failed the checks at connect time, so check again here.
         self.check_uptime(connection)?;
-        if Instant::now() < end {
-            let cause = InGrace::until_at_most(end);
-            return Err(Fault::temporary(connection.server(), cause));
+        if connection.grace.get().is_none() {
+            Box::pin(begin_once_loaded(connection, deadline)).await?;
+        }
+        match connection.grace.get() {
+            Some(Some(grace)) if Instant::now() < grace.end => {
+                Err(Fault::temporary(connection.server(), grace.or_sooner()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits out the default grace period of the masters that the current runtime is connected to.
+    pub(super) async fn wait_until_usable(&self, timeout: Duration) -> Result<(), Fault> {
+        let deadline = Instant::now() + timeout;
+        let mut end = None;
+        for connection in self.router.connected_masters(deadline).await? {
+            let outcome = self
+                .ensure_may_send(Script::Acquire, &connection, deadline)
+                .await;
+            if let Err(fault) = outcome {
+                let grace = InGrace::of(&fault).ok_or(fault)?;
+                end = end.max((!grace.is_explicit).then_some(grace.end));
+            }
+        }
+        if let Some(end) = end {
+            sleep_until(end).await;
         }
         Ok(())
     }
@@ -40,7 +64,7 @@ impl Server {
     /// Fails if `restart_grace` is used behind a sharding proxy, where one uptime cannot cover all
     /// of the servers.
     pub(super) fn check_uptime(&self, connection: &Connection) -> Result<(), Fault> {
-        if connection.grace_end.is_some() && self.sharding.get().is_some() {
+        if self.has_explicit_grace && self.sharding.get().is_some() {
             let text = "restart_grace needs the uptime of each server, which is not available \
                         through a proxy that spreads the keys over several servers";
             return Err(connection.refusal(text.to_owned()));

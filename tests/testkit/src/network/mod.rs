@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use crate::sentinels::MASTER;
 use crate::server::Server;
+use crate::url::NO_GRACE;
 
 pub(crate) use relay::Relay;
 
@@ -158,7 +159,7 @@ fn bus_sender_port(message: &[u8]) -> Option<u16> {
 }
 
 fn url(host: &str, client: &str) -> String {
-    format!("redis://{}@{host}/", Network::login(client))
+    format!("redis://{}@{host}/{NO_GRACE}", Network::login(client))
 }
 
 fn password(client: &str) -> String {

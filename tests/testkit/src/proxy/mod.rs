@@ -20,6 +20,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 
 use crate::launch::Port;
+use crate::url::NO_GRACE;
 use connection::accept;
 use rewrite::Rewrite;
 pub use sharding::ShardingProxy;
@@ -161,7 +162,7 @@ impl Proxy {
 
     /// Returns the proxy's URL.
     pub fn url(&self) -> String {
-        format!("redis://{}/", self.server())
+        format!("redis://{}/{NO_GRACE}", self.server())
     }
 
     /// Forwards new connections to the server on another port. Existing connections are not

@@ -10,6 +10,7 @@ use crate::launch::Port;
 use crate::proxy::resp::Frames;
 use crate::proxy::{RequestFilter, runtime};
 use crate::slots::slot_of;
+use crate::url::NO_GRACE;
 
 /// Routes each command by the hash tag of its first key. Refuses commands that request pushes or
 /// ask about a server. Stops on drop.
@@ -55,7 +56,7 @@ impl ShardingProxy {
 
     /// Returns the proxy's URL.
     pub fn url(&self) -> String {
-        format!("redis://127.0.0.1:{}/", self.port)
+        format!("redis://127.0.0.1:{}/{NO_GRACE}", self.port)
     }
 }
 

@@ -3,14 +3,17 @@
 //! A restarted server may have lost keys whose holders still consider their leases valid. All of
 //! those leases expire within one TTL of the old process exiting, so the server is safe to use once
 //! it has been up for the longest TTL. A restart closes the connection, so one `INFO` per
-//! connection is enough.
+//! connection is enough. Unless the user has set that TTL, [`automatic`] chooses a much shorter period.
 //!
 //! `Server::ensure_may_send` blocks requests during the grace period. Waiters cannot receive grants
 //! during that time either, even if the queue was restored from a snapshot. A grant is published to
 //! the channel of the connection that sent the heartbeat, and the new connections have not sent
 //! any.
 
+mod automatic;
+
 use std::collections::HashMap;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,6 +21,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::backend::InGrace;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{is_forbidden, is_protocol_mismatch};
 use crate::backend::redis::connection::info::ServerInfo;
@@ -29,7 +33,67 @@ use crate::types::options::margin;
 const UPTIME_RESOLUTION: Duration = Duration::from_secs(1);
 
 /// A locker's `restart_grace` setting.
-pub(crate) struct RestartGrace {
+pub(crate) enum RestartGrace {
+    Off,
+    Automatic,
+    Explicit(Explicit),
+}
+
+impl RestartGrace {
+    pub(crate) fn new(longest_ttl: Option<Duration>) -> Arc<Self> {
+        Arc::new(match longest_ttl {
+            Some(Duration::ZERO) => Self::Off,
+            None => Self::Automatic,
+            Some(longest_ttl) => Self::Explicit(Explicit {
+                longest_ttl,
+                has_read_uptime: AtomicBool::new(false),
+                reported: Mutex::default(),
+            }),
+        })
+    }
+
+    pub(crate) fn is_explicit(&self) -> bool {
+        matches!(self, Self::Explicit(_))
+    }
+
+    /// Sets the grace period of a new connection.
+    pub(super) async fn apply_to(
+        &self,
+        connection: &Connection,
+        deadline: Instant,
+    ) -> Result<(), Fault> {
+        let grace = match self {
+            Self::Off => None,
+            // Holders cannot ask such a server either, so the period starts later.
+            Self::Automatic if connection.info.is_loading => return Ok(()),
+            Self::Automatic => automatic::grace(connection.server(), &connection.info),
+            Self::Explicit(explicit) => {
+                let end = explicit.fetch_end(connection, deadline).await?;
+                Some(InGrace::until(end, true))
+            }
+        };
+        connection.grace.get_or_init(|| grace);
+        Ok(())
+    }
+}
+
+/// Sets the grace period of a connection that was opened while its server was loading. Fails if it
+/// still is.
+pub(crate) async fn begin_once_loaded(
+    connection: &Connection,
+    deadline: Instant,
+) -> Result<(), Fault> {
+    let info = connection.fetch_info(deadline).await?;
+    if info.is_loading {
+        let cause = io::Error::other("it is loading its data");
+        return Err(Fault::temporary(connection.server(), cause));
+    }
+    let grace = automatic::grace(connection.server(), &info);
+    connection.grace.get_or_init(|| grace);
+    Ok(())
+}
+
+pub(crate) struct Explicit {
     longest_ttl: Duration,
     /// Whether any server has reported its uptime.
     has_read_uptime: AtomicBool,
@@ -37,17 +101,9 @@ pub(crate) struct RestartGrace {
     reported: Mutex<HashMap<Arc<str>, Option<String>>>,
 }
 
-impl RestartGrace {
-    pub(crate) fn new(longest_ttl: Duration) -> Arc<Self> {
-        Arc::new(Self {
-            longest_ttl,
-            has_read_uptime: AtomicBool::new(false),
-            reported: Mutex::default(),
-        })
-    }
-
+impl Explicit {
     /// Returns when the server's grace period ends, or the current time if it has already ended.
-    pub(super) async fn fetch_end(
+    async fn fetch_end(
         &self,
         connection: &Connection,
         deadline: Instant,
@@ -107,17 +163,21 @@ impl RestartGrace {
             .lock()
             .insert(Arc::clone(&server), run_id.clone());
         if last != Some(run_id) {
-            emit(move || {
-                event!(
-                    info,
-                    "restart_grace",
-                    %server,
-                    ?remaining,
-                    "redis has just started and grants no locks yet"
-                );
-            });
+            report_grace(server, remaining);
         }
     }
+}
+
+fn report_grace(server: Arc<str>, remaining: Duration) {
+    emit(move || {
+        event!(
+            info,
+            "restart_grace",
+            %server,
+            ?remaining,
+            "redis has just started and grants no locks yet"
+        );
+    });
 }
 
 /// Returns the remaining grace period for a server that has been up for `uptime` seconds. The

@@ -1,0 +1,80 @@
+//! The settings that all processes have to agree on, which is why a URL can set them too.
+
+use std::time::Duration;
+
+use crate::config::duration;
+use crate::config::url_parts::normalize;
+use crate::error::Error;
+
+/// Each setting is `None` if it has its default.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Safety {
+    pub(crate) replicas: Option<u32>,
+    pub(crate) restart_grace: Option<Duration>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Setting {
+    WaitForReplicas,
+    RestartGrace,
+}
+
+impl Setting {
+    /// Returns the setting that a URL option with this name is for.
+    pub(super) fn named(name: &str) -> Option<Self> {
+        match &*normalize(name) {
+            "waitforreplicas" => Some(Self::WaitForReplicas),
+            "restartgrace" => Some(Self::RestartGrace),
+            _ => None,
+        }
+    }
+}
+
+impl Safety {
+    /// Applies the options in the URL of one server. A malformed URL is reported when it is parsed.
+    pub(crate) fn add_url(&mut self, url: &str) -> Result<(), Error> {
+        let Some(url) = redis::parse_redis_url(url) else {
+            return Ok(());
+        };
+        for (name, value) in url.query_pairs() {
+            match Setting::named(&name) {
+                Some(Setting::WaitForReplicas) => {
+                    let count = value
+                        .trim()
+                        .parse()
+                        .or(Err("expected a number of replicas"));
+                    set("wait_for_replicas", &mut self.replicas, count)?;
+                }
+                Some(Setting::RestartGrace) => {
+                    set(
+                        "restart_grace",
+                        &mut self.restart_grace,
+                        duration::parse(&value),
+                    )?;
+                }
+                None => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Errors never quote the value, because in a malformed URL it could be part of a password.
+fn set<T: PartialEq>(
+    name: &str,
+    setting: &mut Option<T>,
+    value: Result<T, &str>,
+) -> Result<(), Error> {
+    let problem = match value {
+        Ok(value) if setting.as_ref().is_none_or(|earlier| *earlier == value) => {
+            *setting = Some(value);
+            return Ok(());
+        }
+        Ok(_) => "another url or a setting gives it a different value",
+        Err(problem) => problem,
+    };
+    Err(Error::invalid(
+        None,
+        format!("the url's option {name} is not usable: {problem}"),
+    ))
+}
