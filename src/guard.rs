@@ -769,7 +769,8 @@ impl LockGuard {
     ///
     /// A single Lua script checks the lock and runs the commands, so the two steps are atomic. If
     /// your process was paused until after its lease expired, nothing is written, even if the guard
-    /// has not noticed the loss yet. This takes one round trip, or two on an idle connection.
+    /// has not noticed the loss yet. This takes one round trip, or up to three on a new or idle
+    /// connection.
     ///
     /// The return value is the same as for `pipeline.query_async`, and `ignore()` and
     /// `ignore_errors()` work as usual. Calling `atomic()` makes no difference. As in a Redis
@@ -820,8 +821,9 @@ impl LockGuard {
     ///
     /// # Cancel safety
     ///
-    /// If the call is cancelled, the pipeline may or may not have run. It may also still run later,
-    /// as long as the lock has not been freed.
+    /// If the call is cancelled, the pipeline may or may not have run. It may also still run for
+    /// about one `command_timeout`, but [never after](crate::guide::promises#p17-no-late-commit) a
+    /// later commit of this guard.
     ///
     /// # Errors
     ///
@@ -830,10 +832,9 @@ impl LockGuard {
     ///   contacted.
     /// * [`Error::Unavailable`] if Redis did not reply within
     ///   [`Builder::command_timeout`](crate::Builder::command_timeout), or is temporarily unable to
-    ///   accept writes. **The pipeline may or may not have run**, and it may still run as long as
-    ///   the lock has not been freed. It is not retried automatically. If you want to retry it
-    ///   yourself, make it idempotent (for example, use `SET` rather than `INCR`). You also get
-    ///   this error if the replies exceed 32 MB (the `client-output-buffer-limit pubsub` setting).
+    ///   accept writes. **The pipeline may or may not have run**, but it will not run later. To
+    ///   retry it, first check whether it ran, or make it idempotent (for example, use `SET` rather
+    ///   than `INCR`). You also get this error if the replies exceed 32 MB (the `client-output-buffer-limit pubsub` setting).
     /// * [`Error::Pipeline`] if the pipeline ran, but one of its commands failed or the replies
     ///   could not be converted to `T`. The error's [`source()`](std::error::Error::source) is the
     ///   `redis::RedisError`.

@@ -56,6 +56,7 @@ pub(crate) struct Claim {
     has_failed_in_batch: AtomicBool,
     /// Tracks whether the claim may still have a key in the store after its release.
     pub(crate) cleanup: Mutex<CleanupPlan>,
+    pub(super) cancelled_commits: Mutex<Option<CancelledCommits>>,
     /// Backend-specific state. A quorum uses this for the claim's state on each server.
     pub(super) backend_state: OnceLock<Box<dyn Any + Send + Sync>>,
 }
@@ -79,6 +80,7 @@ impl Claim {
             is_spent: AtomicBool::new(false),
             has_failed_in_batch: AtomicBool::new(false),
             cleanup: Mutex::default(),
+            cancelled_commits: Mutex::default(),
             backend_state: OnceLock::new(),
         }
     }
@@ -214,6 +216,16 @@ impl Claim {
         _ = self.cleanup.lock().on(Event::RenewalReplied);
     }
 
+    /// Records that a cancelled commit may run until `until`.
+    pub(super) fn on_commit_cancelled(&self, connection: u64, until: Instant) {
+        let mut cancelled = self.cancelled_commits.lock();
+        let is_mixed = cancelled.is_some_and(|others| others.overtaken_until(connection).is_some());
+        *cancelled = Some(CancelledCommits {
+            connection: (!is_mixed).then_some(connection),
+            until: cancelled.map_or(until, |others| others.until.max(until)),
+        });
+    }
+
     /// Returns how much longer the lock would stay taken if it were released now, or `None` if a
     /// release would free it.
     pub(crate) fn min_hold_left(&self, now: Moment) -> Option<Duration> {
@@ -322,6 +334,22 @@ pub(crate) struct InheritedPlace {
     /// The values of local contenders that the claim stays behind. `since` alone cannot ensure that,
     /// because some requests take longer than others.
     pub(crate) behind: Vec<Arc<str>>,
+}
+
+/// The commits of a claim whose calls were cancelled before they got a reply.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CancelledCommits {
+    /// The ID of their connection, or `None` if there are several.
+    connection: Option<u64>,
+    /// When the last of them expires.
+    until: Instant,
+}
+
+impl CancelledCommits {
+    /// Returns until when a request on `connection` could overtake one of them, if it still can.
+    pub(super) fn overtaken_until(self, connection: u64) -> Option<Instant> {
+        (self.connection != Some(connection) && self.until > Instant::now()).then_some(self.until)
+    }
 }
 
 /// A holder's request for a lease that is longer than the TTL.

@@ -8,10 +8,11 @@
 --   - the number of words in the commands that name one of the locks' own keys, then those names
 --   - for each command, its number of words and then the words
 --   - 1 if replicas will be asked to confirm the commit, else 0
--- Returns {RUN, the reply to each command}. If nothing was run, returns {STOLEN, n} or {REMOVED, n}
--- for lock n, or one of {INVALID, n, error}, {FORBIDDEN, n}, {UNDECLARED_KEY, n, key} and {OWN_KEY,
--- n, key} for command n.
-local RUN, STOLEN, REMOVED, INVALID, FORBIDDEN, UNDECLARED_KEY, OWN_KEY = 1, 0, -1, 2, 3, 4, 5
+--   - the time at which the request expires, in us
+-- Returns {RUN, the time, the reply to each command}. If nothing was run, returns {EXPIRED, the time},
+-- {STOLEN, n} or {REMOVED, n} for lock n, or one of {INVALID, n, error}, {FORBIDDEN, n},
+-- {UNDECLARED_KEY, n, key} and {OWN_KEY, n, key} for command n.
+local RUN, STOLEN, REMOVED, INVALID, FORBIDDEN, UNDECLARED_KEY, OWN_KEY, EXPIRED = 1, 0, -1, 2, 3, 4, 5, 6
 -- Read-only commands, which are allowed to name one of the lock's own keys. The list is hard-coded
 -- because asking the server for it would require another ACL permission.
 local READS = ' EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME DUMP OBJECT MEMORY GET MGET GETRANGE STRLEN'
@@ -27,6 +28,12 @@ for n = 1, locks do
     ensure_authoritative(held, value)
     return {held and STOLEN or REMOVED, n}
   end
+end
+
+local time = redis.call('TIME')
+local now = time[1] * 1000000 + time[2]
+if now >= tonumber(ARGV[#ARGV]) then
+  return {EXPIRED, now}
 end
 
 -- Either all of the commands must run or none, so try a no-op write first. It fails if the server
@@ -51,7 +58,7 @@ end
 -- redis.pcall would only report an invalid command after the earlier ones had already run, so have
 -- the server validate all of them up front, as far as it can.
 local commands, at = {}, last_own + 1
-while at < #ARGV do
+while at < #ARGV - 1 do
   local last = at + ARGV[at]
   local command, n = {unpack(ARGV, at + 1, last)}, #commands + 1
   -- GETKEYS rejects a command without arguments, but such a command has no keys anyway.
@@ -82,15 +89,15 @@ end
 -- earlier attempt already ran them. Rewrite the lock's remaining TTL so that WAIT has a write to
 -- confirm (P14). If another client has removed the TTL, this write is skipped until a renewal
 -- restores it.
-if ARGV[#ARGV] ~= '0' then
+if ARGV[#ARGV - 1] ~= '0' then
   local rest = redis.call('PTTL', KEYS[1])
   if rest == -2 or (rest > 0 and redis.call('PEXPIRE', KEYS[1], string.format('%.0f', rest)) == 0) then
     return {REMOVED, 1}
   end
 end
 
-local replies = {RUN}
+local replies = {RUN, now}
 for n, command in ipairs(commands) do
-  replies[n + 1] = redis.pcall(unpack(command))
+  replies[n + 2] = redis.pcall(unpack(command))
 end
 return replies

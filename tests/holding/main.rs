@@ -28,6 +28,7 @@ mod extension;
 mod finished_work;
 mod forks;
 mod hold_at_least;
+mod late_commits;
 mod late_requests;
 mod lazy_connect;
 mod lease_loss;

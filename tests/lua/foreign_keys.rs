@@ -39,7 +39,7 @@ const CALLS: &[(&str, &[Key], &str)] = &[
     ("batch", MUTEX, "0 0 - $v"),
     ("check", &[LOCK], "$v"),
     ("check_many", &[LOCK], "$v"),
-    ("commit", &[LOCK], "1 0 1 $v 0 1 PING 1"),
+    ("commit", &[LOCK], "1 0 1 $v 0 1 PING 1 9e15"),
     ("enqueue", MUTEX, "$v $f 3000 9000 1 1 redlease:c"),
     ("force_release", MUTEX, ""),
     ("force_release", MEMBER_BY_FORCE, "quorum"),
@@ -61,7 +61,7 @@ const CALLS: &[(&str, &[Key], &str)] = &[
     ("shared_acquire", SHARED, "$v 9000 $f 1 2 4"),
     ("shared_adopt", SHARED, "permit:w 9000 $f $v"),
     ("shared_check", SHARED, "$v 1"),
-    ("shared_commit", &[HOLDERS], "1 0 1 $v 0 1 PING 1"),
+    ("shared_commit", &[HOLDERS], "1 0 1 $v 0 1 PING 1 9e15"),
     ("shared_downgrade", SHARED, "$v - - - 9000"),
     (
         "shared_enqueue",

@@ -115,7 +115,10 @@ fn the_shared_scripts_reply_the_same_if_scores_and_the_time_are_numbers() {
             ],
         ),
         ("force_release_owner", vec!["", "label"]),
-        ("commit", vec!["1", "0", "1", ours, "0", "1", "PING", "0"]),
+        (
+            "commit",
+            vec!["1", "0", "1", ours, "0", "1", "PING", "0", "9e15"],
+        ),
         // The counter is older than both the connection and the restart, so it has to catch up.
         (
             "acquire",

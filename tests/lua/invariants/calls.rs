@@ -89,8 +89,8 @@ impl Call {
             // A retry, after the first request has replaced the former holder.
             ("adopt", Keeps, keys, format!("{ours},{TTL},{FLOOR},{former},,,{weight}")),
             ("check", Confirms, keys, format!("{ours},{weight}")),
-            ("commit", Confirms, &[LOCK, WEIGHTS], format!("1,0,{weight},{ours},0,1,PING,0")),
-            ("commit", Confirms, &[LOCK, WEIGHTS], format!("1,0,{weight},{ours},0,1,PING,1")),
+            ("commit", Confirms, &[LOCK, WEIGHTS], format!("1,0,{weight},{ours},0,1,PING,0,9e15")),
+            ("commit", Confirms, &[LOCK, WEIGHTS], format!("1,0,{weight},{ours},0,1,PING,1,9e15")),
             ("enqueue", Grants, keys, format!("{ours},{FLOOR},{}{to_enqueue}", record.replace(' ', ","))),
             ("force_release", Clears, keys, String::new()),
             ("force_release_owner", Releases, keys, ",ours".to_owned()),
@@ -124,7 +124,7 @@ impl Call {
                 ("batch", Grants, member, format!("1,{TTL},,{ours},{FLOOR}")),
                 ("batch", Releases, keys, format!("0,0,,{ours}")),
                 ("check_many", Confirms, &both[..2], format!("{second},{ours}")),
-                ("commit", Confirms, &both[..2], format!("2,0,1,{second},{ours},0,1,PING,0")),
+                ("commit", Confirms, &both[..2], format!("2,0,1,{second},{ours},0,1,PING,0,9e15")),
                 ("count_visit", Inspects, &[LOCK, SPARE], "2".to_owned()),
                 ("force_release", Clears, forced, "quorum".to_owned()),
                 ("force_release_owner", Releases, forced, "quorum,ours".to_owned()),
@@ -189,7 +189,8 @@ impl Call {
             ("check" | "check_many", [-3 | -2]) => Reply::Failure,
             ("check" | "check_many", [_])
             | ("release" | "leave" | "force_release_owner", [1 | 2])
-            | ("commit" | "downgrade" | "renew" | "renew_many" | "retire", [1]) => Reply::Success,
+            | ("commit", [1, _])
+            | ("downgrade" | "renew" | "renew_many" | "retire", [1]) => Reply::Success,
             _ => Reply::Failure,
         }
     }

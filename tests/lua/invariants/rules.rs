@@ -146,7 +146,7 @@ impl Run<'_> {
         if is_ours && self.conditions.expiry.is_none() && !self.passes_on() {
             self.expect(self.reply.is_success(), "P13: a holder must succeed");
         }
-        if self.call.name() == "commit" && self.call.arguments.ends_with(",1") {
+        if self.call.name() == "commit" && self.call.arguments.ends_with(",1,9e15") {
             self.expect(
                 !(self.has_expired(LOCK) && self.reply.is_success()),
                 "P14: a commit must fail if it has no key to give the replicas a write",

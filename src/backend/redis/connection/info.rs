@@ -1,4 +1,4 @@
-//! `ServerInfo`, which is what a server reports about itself in `INFO`.
+//! `ServerInfo`, which is what a server reports about itself in `INFO` and `TIME`.
 //!
 //! A connection for locks reads it once, in the same round trip that enables pushes. Over RESP2 it is
 //! not read, because that may be a proxy which closes the connection on an unknown command. Whatever
@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::is_rejection;
+use crate::backend::redis::connection::server_time::ClockError;
 use crate::error::Fault;
 
 const RUN_ID_LENGTH: usize = 40;
@@ -30,6 +31,8 @@ pub(crate) struct ServerInfo {
     pub(crate) eviction: Option<String>,
     pub(crate) is_writable_replica: bool,
     pub(crate) replication: Replication,
+    /// Only set by [`Connection::inspect`].
+    pub(crate) clock_error: Option<ClockError>,
 }
 
 /// What a master reports about its replicas.
@@ -98,6 +101,7 @@ impl ServerInfo {
                 role => role == Some(ACTIVE_REPLICA),
             },
             replication: Replication::parse(info),
+            clock_error: None,
         }
     }
 }
@@ -118,6 +122,16 @@ impl Connection {
             Err(fault) if is_rejection(&fault) => Ok(ServerInfo::default()),
             outcome => outcome,
         }
+    }
+
+    /// Like [`fetch_info`](Self::fetch_info), but also reads the server's clock.
+    pub(crate) async fn inspect(&self, deadline: Instant) -> Result<ServerInfo, Fault> {
+        let (info, clock) = (self.fetch_info(deadline), self.compare_clocks(deadline));
+        let (info, clock_error) = tokio::join!(biased; info, clock);
+        Ok(ServerInfo {
+            clock_error,
+            ..info?
+        })
     }
 }
 

@@ -55,7 +55,7 @@ impl Connector {
         when: Publish,
         deadline: Instant,
     ) -> Result<SubscribeOutcome, Fault> {
-        let info = connection.fetch_info(deadline);
+        let info = connection.inspect(deadline);
         let tracking = self.track(connection, deadline);
         let subscribing = self.subscribe(connection, when, deadline);
         let (info, has_tracking, grants) = tokio::join!(biased; info, tracking, subscribing);

@@ -17,9 +17,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::{Arg, Cmd, Pipeline, Value};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
-use crate::backend::redis::connection::health::MAX_IDLE;
+use crate::backend::redis::connection::expiry::Expiry;
+use crate::backend::redis::connection::health::{MAX_BACKLOG_WAIT, MAX_IDLE};
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::call::ScriptCall;
@@ -35,6 +36,9 @@ use crate::util::abbreviate::Abbreviated;
 const MAX_WORDS: usize = 7900;
 /// Lua may round integers of this size or larger.
 const MIN_INEXACT_INTEGER: u64 = 1 << 53;
+/// How often to resend a commit that had expired: to learn the server's time, to wait for a
+/// cancelled commit, and twice for a backlog.
+const MAX_RESENDS: u32 = 4;
 
 // Reply codes of `commit.lua`.
 const RUN: i64 = 1;
@@ -44,6 +48,7 @@ const INVALID: i64 = 2;
 const FORBIDDEN: i64 = 3;
 const UNDECLARED_KEY: i64 = 4;
 const OWN_KEY: i64 = 5;
+const EXPIRED: i64 = 6;
 
 impl Server {
     /// Runs the commands in a pipeline if we still hold all of the locks.
@@ -51,7 +56,7 @@ impl Server {
         &self,
         claims: &[Arc<Claim>],
         pipeline: &Pipeline,
-        timeout: Duration,
+        mut timeout: Duration,
     ) -> Result<Committed, Fault> {
         if let Some(problem) = pipeline_problem(pipeline) {
             return Ok(Committed::Invalid(problem));
@@ -65,11 +70,30 @@ impl Server {
                            needs them in one: give them a common hash tag";
             return Ok(Committed::Invalid(problem.to_owned()));
         }
+        let expiry = Expiry::new(&claims[0]);
+        let mut resends = 0;
         loop {
-            let deadline = Instant::now() + timeout;
+            let began = Instant::now();
+            let deadline = began + timeout;
             let weight = claims[0].weight();
-            let sent = self.send_commit(claims, weight, pipeline, timeout);
+            let sent = self.send_commit(claims, weight, pipeline, &expiry, timeout);
             let reply = sent.await?;
+            if let [Value::Int(RUN | EXPIRED), Value::Int(time), ..] = *reply.items() {
+                reply.connection.set_server_time(time.unsigned_abs());
+            }
+            if let [Value::Int(EXPIRED), Value::Int(_)] = reply.items() {
+                if resends == MAX_RESENDS {
+                    let why = "the commit kept reaching the server too late, and was not run";
+                    return Err(Fault::no_reply(reply.connection.server(), why));
+                }
+                resends += 1;
+                // Behind a backlog, the same timeout would make the next request expire too.
+                timeout = timeout.max(MAX_BACKLOG_WAIT.min(2 * began.elapsed()));
+                if let Some(until) = expiry.blocked_until(&reply.connection) {
+                    sleep_until(until).await;
+                }
+                continue;
+            }
             if has_run(&reply) {
                 // The fault must not be permanent, because that would tell the caller that nothing
                 // was written.
@@ -120,6 +144,7 @@ impl Server {
         claims: &[Arc<Claim>],
         weight: u64,
         pipeline: &Pipeline,
+        expiry: &Expiry<'_>,
         timeout: Duration,
     ) -> Result<Reply, Fault> {
         // With several servers, only keys that share the lock's hash tag are sure to be on the
@@ -148,7 +173,10 @@ impl Server {
             arguments.extend(words(command).map(Argument::Bytes));
         }
         let script = script::family(claims[0].kind).commit;
-        let call = ScriptCall::new(script, &keys, &arguments);
+        let call = ScriptCall {
+            expiry: Some(expiry),
+            ..ScriptCall::new(script, &keys, &arguments)
+        };
         let called = self.call_at_most_once(call, MAX_IDLE, timeout);
         Ok(called.await?)
     }
@@ -213,7 +241,7 @@ fn keys_of_slot<'a>(pipeline: &'a Pipeline, lock: &'a Key) -> Vec<Argument<'a>> 
 
 /// Returns `true` if the reply of `commit.lua` says that the commands ran.
 fn has_run(reply: &Reply) -> bool {
-    matches!(reply.items().first(), Some(Value::Int(RUN)))
+    matches!(reply.items(), [Value::Int(RUN), Value::Int(_), ..])
 }
 
 /// Parses the reply of `commit.lua`.
@@ -226,7 +254,7 @@ fn parse_commit(
         && let Value::Array(items) = &mut reply.value
     {
         return Ok(Committed::Executed(
-            items.drain(1..).map(mark_rounded).collect(),
+            items.drain(2..).map(mark_rounded).collect(),
         ));
     }
     let [Value::Int(outcome), Value::Int(position), more @ ..] = reply.items() else {

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{is_rejection, is_wait_on_a_replica};
 use crate::backend::redis::server::Server;
-use crate::backend::redis::server::suitability::Risks;
+use crate::backend::redis::server::suitability::warn_about_risks;
 use crate::error::Fault;
 
 impl Server {
@@ -31,10 +31,9 @@ impl Server {
         }
         let unused_key = self.unused_key();
         let connection = self.router.any(&unused_key, deadline).await?;
-        let (permissions, slots, risks, may_have_shards) = tokio::join!(
+        let (permissions, slots, may_have_shards) = tokio::join!(
             self.check_permissions(&connection, &unused_key, deadline),
             self.check_slots(&connection, deadline),
-            Risks::of(&connection, deadline),
             self.may_have_shards(&connection, deadline),
         );
         slots?;
@@ -48,7 +47,7 @@ impl Server {
         self.check_uptime(&connection)?;
         self.check_wait(&connection, deadline).await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
-            risks.warn(connection.server());
+            warn_about_risks(&connection);
             if let Some(endpoint) = self.router.endpoint() {
                 endpoint.on_locker_connected();
             }

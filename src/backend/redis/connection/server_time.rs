@@ -1,0 +1,81 @@
+//! Relates the server's clock to ours.
+
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
+
+use crate::backend::redis::connection::Connection;
+use crate::types::options::CLOCK_TOLERANCE;
+
+/// The server's clock may be slower than ours by one part in this many. NTP slews by half as much.
+const DRIFT_DIVISOR: u32 = 1000;
+
+/// A time that the server has reported.
+#[derive(Clone, Copy)]
+pub(super) struct ServerTime {
+    micros: u64,
+    received: Instant,
+}
+
+/// A difference between this machine's clock and the server's that exceeds the tolerance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ClockError {
+    /// Whether this machine is "ahead" or "behind".
+    pub(crate) direction: &'static str,
+    pub(crate) by: Duration,
+}
+
+impl ClockError {
+    /// `there` is the server's time, which it read between `sent` and `replied`.
+    fn of(there: SystemTime, sent: SystemTime, replied: SystemTime) -> Option<Self> {
+        let (direction, by) = match sent.duration_since(there) {
+            Ok(by) => ("ahead", by),
+            Err(_) => ("behind", there.duration_since(replied).ok()?),
+        };
+        (by > CLOCK_TOLERANCE).then_some(Self { direction, by })
+    }
+}
+
+impl Connection {
+    /// Reads the server's clock, and compares it with ours. Returns `None` if they agree, or if the
+    /// server does not tell.
+    pub(super) async fn compare_clocks(&self, deadline: Instant) -> Option<ClockError> {
+        let sent = SystemTime::now();
+        let reply = self.send(&redis::cmd("TIME"), deadline).await.ok()?;
+        let (seconds, micros): (u64, u64) = redis::from_redis_value(reply).ok()?;
+        let micros = seconds.checked_mul(1_000_000)?.checked_add(micros)?;
+        self.set_server_time(micros);
+        let there = SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(micros))?;
+        ClockError::of(there, sent, SystemTime::now())
+    }
+
+    /// Records the time in a reply that has just arrived.
+    pub(crate) fn set_server_time(&self, micros: u64) {
+        let received = Instant::now();
+        *self.server_time.lock() = Some(ServerTime { micros, received });
+    }
+
+    /// Returns a time that the server's clock will have reached by `instant`, in microseconds.
+    pub(super) fn server_time_by(&self, instant: Instant) -> Option<u128> {
+        let ServerTime { micros, received } = (*self.server_time.lock())?;
+        let span = instant.checked_duration_since(received)?;
+        Some(u128::from(micros) + (span - span / DRIFT_DIVISOR).as_micros())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_skew_is_tolerated_up_to_a_minute_plus_the_round_trip() {
+        let second = Duration::from_secs(1);
+        let sent = SystemTime::now();
+        let replied = sent + 10 * second;
+        let error = |there| ClockError::of(there, sent, replied).map(|it| (it.direction, it.by));
+        assert_eq!(error(sent - 60 * second), None);
+        assert_eq!(error(replied + 60 * second), None);
+        assert_eq!(error(sent - 61 * second), Some(("ahead", 61 * second)));
+        assert_eq!(error(replied + 61 * second), Some(("behind", 61 * second)));
+    }
+}
