@@ -814,8 +814,9 @@ impl LockGuard {
     /// * Integer replies of 2^53 or more lose precision. You can convert them to a float, but
     ///   converting them to an integer fails.
     /// * Replies use the RESP2 format. You will only notice this if you ask for a `redis::Value`.
-    /// * Commands that are not allowed in scripts, such as `EVAL` and `SUBSCRIBE`, fail, but the
-    ///   other commands still run.
+    /// * A pipeline with `EVAL`, `FCALL` or one of their variants is refused with
+    ///   [`Error::Invalid`]. Other commands that are not allowed in scripts, such as `SUBSCRIBE`,
+    ///   fail on their own.
     /// * Blocking commands fail or return immediately, depending on the server. Use `LPOP` instead
     ///   of `BLPOP`, and `XREAD` without `BLOCK`.
     ///

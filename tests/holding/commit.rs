@@ -490,3 +490,27 @@ fn commit_works_in_the_blocking_api() {
     assert_matches!(lost, Err(Error::Lost(_)));
     assert_eq!(server.get("a").as_deref(), Some("x"));
 }
+
+#[tokio::test]
+async fn a_pipeline_that_calls_a_script_is_refused_before_anything_runs() {
+    let server = Server::start();
+    let locker = connect(&server).await;
+    let guard = locker.mutex(unique_key()).lock().await.unwrap();
+    server.command::<()>(&["SET", "data", "precious"]);
+    for name in [
+        "EVAL",
+        "eval",
+        "EVALSHA",
+        "EVAL_RO",
+        "EVALSHA_RO",
+        "FCALL",
+        "FCALL_RO",
+    ] {
+        let mut pipeline = pipe();
+        pipeline.del("data").cmd(name).arg("return 1").arg(0);
+        let error = guard.commit::<()>(&pipeline).await.unwrap_err();
+        assert_matches!(error, Error::Invalid { .. });
+        assert!(error.to_string().contains("calls a script"), "{error}");
+        assert!(server.exists("data"), "{name}");
+    }
+}

@@ -193,8 +193,22 @@ fn pipeline_problem(pipeline: &Pipeline) -> Option<String> {
              {MAX_WORDS}: split it into several commands",
             command_name(pipeline, index)
         )),
+        _ if calls_script(command) => Some(format!(
+            "{} calls a script, which a commit cannot do",
+            command_name(pipeline, index)
+        )),
         _ => None,
     })
+}
+
+/// Returns `true` for `EVAL`, `FCALL` and their variants, which work in `MULTI` but not in a script.
+fn calls_script(command: &Cmd) -> bool {
+    let start = words(command).next().unwrap_or_default();
+    let starts_with = |name: &[u8]| {
+        let start = start.get(..name.len());
+        start.is_some_and(|start| start.eq_ignore_ascii_case(name))
+    };
+    starts_with(b"EVAL") || starts_with(b"FCALL")
 }
 
 fn words(command: &Cmd) -> impl Iterator<Item = &[u8]> {
