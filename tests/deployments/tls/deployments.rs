@@ -1,6 +1,6 @@
 //! TLS with Redis Cluster and Sentinel.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use certificates::Authority;
 use redlease::{Error, Locker};
@@ -196,4 +196,18 @@ async fn a_wrong_scheme_for_a_sentinel_is_refused_with_a_hint() {
         let connect = async || trusting(&authority).sentinel([&url], master()).await;
         assert_refused(connect, why).await;
     }
+}
+
+#[tokio::test]
+async fn a_master_that_is_only_named_uses_tls_if_all_sentinels_do() {
+    let authority = Authority::new();
+    let Some(launch) = Launch::with_tls(Tls::new(&authority, authority.server())) else {
+        return;
+    };
+    let set = sentinels(launch);
+    let builder = trusting(&authority).restart_grace(Duration::ZERO);
+    // The sentinels announce the master's TLS port, where a plaintext connection would fail.
+    let locker = builder.sentinel(urls(&set), MASTER).await.unwrap();
+    let guard = locker.mutex(unique_key()).lock().await.unwrap();
+    assert!(set.servers[set.master()].exists(guard.key()));
 }

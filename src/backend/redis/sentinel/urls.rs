@@ -25,7 +25,7 @@ impl Deployment {
     /// Validates the sentinel URLs and the master's name or URL.
     ///
     /// `parse` converts a URL into connection settings. If `master` is a plain name, connections to
-    /// the master use neither credentials nor TLS.
+    /// the master use no credentials from a URL, and use TLS if all sentinels do.
     pub(crate) fn new(
         urls: impl IntoIterator<Item = impl AsRef<str>>,
         master: &str,
@@ -54,7 +54,14 @@ impl Deployment {
                  redis://user:password@mymaster/1",
             );
         } else {
-            (master.to_owned(), parse("redis://master/")?)
+            // A provider's password must not be sent in the clear if every URL asks for TLS.
+            let has_tls = |it: &ConnectionInfo| matches!(it.addr(), ConnectionAddr::TcpTls { .. });
+            let url = if sentinels.iter().all(has_tls) {
+                "rediss://master/"
+            } else {
+                "redis://master/"
+            };
+            (master.to_owned(), parse(url)?)
         };
         let is_forbidden = |c: char| c == '@' || c.is_whitespace() || c.is_control();
         if master.is_empty() || master.contains(is_forbidden) {
