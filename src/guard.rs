@@ -586,8 +586,7 @@ impl LockGuard {
     ///
     /// Returns [`Error::Lost`] if the lease was lost before the release, even if the guard had not
     /// noticed yet. This means that another process may have held the lock in the meantime. If the
-    /// guard already knows about the loss, this method returns immediately. A [blocked
-    /// runtime](crate::guide::failures#a-process-fails) can also cause a loss during this call.
+    /// guard already knows about the loss, this method returns immediately.
     ///
     /// Returns [`Error::Unavailable`] or [`Error::Refused`] if Redis did not send a usable reply.
     /// In that case, the lock may or may not have been released, and the watchdog keeps retrying in

@@ -285,10 +285,9 @@ impl Lock {
     /// # Errors
     ///
     /// This method has the same errors and panics as [`lock`](Self::lock). It also returns
-    /// [`Error::Lost`] if the lease was lost before the release reached Redis. That can happen
-    /// after the routine has finished, for example if [the runtime is
-    /// blocked](crate::guide::failures#a-process-fails). The routine's output is dropped in that
-    /// case. If you need it, use [`LockGuard::run_until_lost`] instead.
+    /// [`Error::Lost`] if the lease was lost, even if that only comes to light after the routine
+    /// has finished. The routine's output is dropped in that case. If you need it,
+    /// use [`LockGuard::run_until_lost`] instead.
     ///
     /// # Examples
     ///

@@ -10,6 +10,7 @@ mod adopt_faults;
 mod api;
 mod bad_input;
 mod batches;
+mod blocked_unlocks;
 mod blocking;
 mod cancellation;
 mod closing;

@@ -1,5 +1,6 @@
 //! Implements `unlock`, where the holder sends the release on its own task and waits for the reply.
 
+use std::slice;
 use std::sync::Arc;
 
 use crate::backend::retry::RetryBudget;
@@ -7,6 +8,7 @@ use crate::error::Error;
 use crate::lease::Lease;
 use crate::table::ReleaseStep;
 use crate::watchdog::release::Release;
+use crate::watchdog::release::late_unlocks::Unlock;
 use crate::watchdog::{MultiKeyLock, SingleKeyLock};
 
 impl SingleKeyLock {
@@ -21,16 +23,18 @@ impl SingleKeyLock {
         // cancelled.
         let _call = self.core.calls.enter();
         let mut lock = self;
-        let release = match lock.core.table.release(&lock.held) {
-            ReleaseStep::HandedOver => {
-                lock.has_ended = true;
-                return Ok(());
-            }
+        let step = lock.core.table.release(&lock.held);
+        if let ReleaseStep::HandedOver = step {
+            lock.has_ended = true;
+            return Ok(());
+        }
+        let unlock = Unlock::begin(&lock.core, slice::from_ref(&lock.held));
+        let release = match step {
             // Boxed to keep the future small, because most releases do not need this.
             ReleaseStep::KeepOrPassOn(request) => Box::pin(lock.keep_or_pass_on(request)).await,
             step => lock.begin_release(step),
         };
-        release.wait(lock.lease()).await
+        release.wait(lock.lease(), unlock).await
     }
 }
 
@@ -47,14 +51,15 @@ impl MultiKeyLock {
         let _call = self.core.calls.enter();
         let mut keys = self;
         let lease = Arc::clone(&keys.leases[0].lease);
-        keys.begin_release().wait(&lease).await
+        let unlock = Unlock::begin(&keys.core, &keys.leases);
+        keys.begin_release().wait(&lease, unlock).await
     }
 }
 
 impl Release {
     /// Sends the release, retrying for as long as a holder should wait. Fails with [`Error::Lost`]
-    /// if any key was no longer ours.
-    async fn wait(mut self, lease: &Lease) -> Result<(), Error> {
+    /// if any key was no longer ours when `unlock` began.
+    async fn wait(mut self, lease: &Lease, unlock: Option<Unlock>) -> Result<(), Error> {
         if let Err(fault) = self.send(|| ()).await {
             let ttl = self.pending[0].claim.ttl;
             let retry = RetryBudget::for_caller(ttl.min(self.core.settings.command_timeout));
@@ -71,6 +76,9 @@ impl Release {
         let Some((claim, attempt)) = self.not_ours.take() else {
             return Ok(());
         };
+        if unlock.is_some_and(|unlock| unlock.was_ours()) {
+            return Ok(());
+        }
         let core = Arc::clone(&self.core);
         drop(self);
         Box::pin(core.check_loss(lease, &claim, attempt)).await
