@@ -23,6 +23,7 @@ mod credentials;
 mod deadlines;
 mod descriptor_limit;
 mod dropped_guards;
+mod eviction;
 mod exclusion;
 mod exit;
 mod extension;

@@ -68,6 +68,12 @@ impl Connector {
         }
         connection.set_info(info?);
         connection.has_tracking = has_tracking? && !self.drops_pushes.load(Ordering::Relaxed);
+        if connection.has_tracking && connection.info.eviction.is_some() {
+            // `NOLOOP` would also hide the keys that are evicted to make room for our own commands.
+            let mut track = redis::cmd("CLIENT");
+            let track = track.arg(&["TRACKING", "ON", "OPTIN"]);
+            connection.request(track, deadline).await?;
+        }
         connection.receives_grants = grants.subscription == SubscribeOutcome::Confirmed;
         connection.channel = grants.name;
         connection.is_provisional = grants.is_provisional;
