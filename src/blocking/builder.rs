@@ -210,6 +210,18 @@ impl Builder {
         Self(self.0.restart_grace(longest_ttl))
     }
 
+    /// Accepts a server whose `maxmemory-policy` is `volatile-ttl`, `volatile-random` or
+    /// `allkeys-random`.
+    ///
+    /// See [`Builder::allow_eviction`](crate::Builder::allow_eviction) for details.
+    ///
+    /// ```
+    /// let builder = redlease::blocking::Locker::builder().allow_eviction(true);
+    /// ```
+    pub fn allow_eviction(self, allow: bool) -> Self {
+        Self(self.0.allow_eviction(allow))
+    }
+
     /// Sets the default TTL for this locker's locks.
     ///
     /// See [`Builder::ttl`](crate::Builder::ttl) for details.

@@ -1,4 +1,4 @@
-//! The settings that all processes have to agree on, which is why a URL can set them too.
+//! The settings that depend on the deployment, which is why a URL can set them too.
 
 use std::time::Duration;
 
@@ -11,12 +11,14 @@ use crate::error::Error;
 pub(crate) struct Safety {
     pub(crate) replicas: Option<u32>,
     pub(crate) restart_grace: Option<Duration>,
+    pub(crate) allows_eviction: Option<bool>,
 }
 
 #[derive(Clone, Copy)]
 pub(super) enum Setting {
     WaitForReplicas,
     RestartGrace,
+    AllowEviction,
 }
 
 impl Setting {
@@ -25,6 +27,7 @@ impl Setting {
         match &*normalize(name) {
             "waitforreplicas" => Some(Self::WaitForReplicas),
             "restartgrace" => Some(Self::RestartGrace),
+            "alloweviction" => Some(Self::AllowEviction),
             _ => None,
         }
     }
@@ -51,6 +54,14 @@ impl Safety {
                         &mut self.restart_grace,
                         duration::parse(&value),
                     )?;
+                }
+                Some(Setting::AllowEviction) => {
+                    let allow = match &*value.trim().to_ascii_lowercase() {
+                        "true" | "yes" | "on" | "1" => Ok(true),
+                        "false" | "no" | "off" | "0" => Ok(false),
+                        _ => Err("expected true or false"),
+                    };
+                    set("allow_eviction", &mut self.allows_eviction, allow)?;
                 }
                 None => {}
             }

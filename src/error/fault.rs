@@ -20,6 +20,8 @@ pub(crate) enum RefusalReason {
     NoPermission,
     MissingCommand,
     FakeWait,
+    Eviction,
+    Clock,
     ProtectedMode,
     Tls,
     UnknownAuthority,
@@ -40,6 +42,14 @@ impl fmt::Display for RefusalReason {
             Self::MissingCommand => "a command is forbidden or missing",
             Self::FakeWait => {
                 "it only pretends to wait for replicas, which defeats `wait_for_replicas`"
+            }
+            Self::Eviction => {
+                "its maxmemory-policy evicts held locks once memory is full: use another policy \
+                 or server, or accept two holders with `allow_eviction`"
+            }
+            Self::Clock => {
+                "its clock and this machine's differ so much that fencing tokens could fall: \
+                 synchronize them"
             }
             Self::ProtectedMode => "it only accepts local connections",
             Self::Tls => "a certificate or TLS setting was rejected",

@@ -440,6 +440,24 @@ impl Builder {
         self
     }
 
+    /// Accepts a server whose `maxmemory-policy` is `volatile-ttl`, `volatile-random` or
+    /// `allkeys-random`.
+    ///
+    /// Once its memory is full, such a server evicts locks however recently they were renewed, which
+    /// gives them two holders. By default, connecting to it and acquiring from it therefore fail with
+    /// [`Error::Refused`]. Only allow it if an overlap is harmless. See [Sharing a
+    /// server](crate::guide::production#sharing-a-server).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// let builder = redlease::Locker::builder().allow_eviction(true);
+    /// ```
+    pub fn allow_eviction(mut self, allow: bool) -> Self {
+        self.settings.safety.allows_eviction = Some(allow);
+        self
+    }
+
     /// Sets the default TTL for this locker's locks.
     ///
     /// See [`Lock::ttl`](crate::Lock::ttl) for details.

@@ -13,6 +13,7 @@ macro_rules! choose_stores {
 mod conformance;
 
 mod acl;
+mod active_replicas;
 mod addresses;
 mod cluster;
 mod connections;
@@ -26,3 +27,4 @@ mod sentinel;
 mod settings;
 mod slow_replies;
 mod tls;
+mod unsuitable;

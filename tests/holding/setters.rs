@@ -42,6 +42,7 @@ macro_rules! assert_builder_setters {
         assert_setters! {
             $builder;
             address_map(|host, port| (host.to_owned(), port)) => "address_map: Some",
+            allow_eviction(true) => "allows_eviction: Some(true)",
             auto_renew(false) => "auto_renew: false",
             command_timeout(TIME) => "command_timeout: 7s",
             credentials(credentials) => "credentials: Some",

@@ -4,7 +4,6 @@
 #[path = "../common/mod.rs"]
 mod common;
 
-mod active_replicas;
 mod control_characters;
 mod denied_acquires;
 mod different_masters;

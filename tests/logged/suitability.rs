@@ -12,7 +12,6 @@ use crate::common::waiters::*;
 use crate::common::{logs, rules};
 
 const EVICTION: &str = "may evict locks";
-const REPLICA: &str = "is a replica that takes writes";
 
 /// Starts a cluster with one server for each entry in `shares`, which lists the first and last
 /// slot of each of that server's ranges.
@@ -115,7 +114,7 @@ async fn a_server_that_may_evict_locks_causes_one_warning() {
     logs::capture();
     for (policy, limit, times) in [
         ("allkeys-lru", "100mb", 1),
-        ("volatile-ttl", "100mb", 1),
+        ("volatile-lfu", "100mb", 1),
         ("noeviction", "100mb", 0),
         ("allkeys-lru", "0", 0),
     ] {
@@ -136,7 +135,6 @@ async fn a_server_that_may_evict_locks_causes_one_warning() {
         assert_eq!(warnings.len(), times, "{policy}, {limit}: {warnings:?}");
         let is_named = |warning: &String| warning.contains(policy) && warning.contains(" WARN ");
         assert!(warnings.iter().all(is_named), "{warnings:?}");
-        assert_eq!(logs::count(&name(&server), REPLICA), 0);
         let lazily = Locker::builder().connect_lazily(server.url()).unwrap();
         drop(lazily.mutex(unique_key()).lock().await.unwrap());
         let info = server.calls("info");
@@ -149,25 +147,6 @@ async fn a_server_that_may_evict_locks_causes_one_warning() {
             "a locker should only send INFO once, not for every acquire"
         );
     }
-}
-
-#[tokio::test]
-async fn a_writable_replica_causes_a_warning() {
-    logs::capture();
-    let master = Server::start();
-    let replica = Server::start();
-    if !replica.has_hello() {
-        return;
-    }
-    let port = master.port.to_string();
-    replica.command::<()>(&["CONFIG", "SET", "replica-read-only", "no"]);
-    replica.command::<()>(&["REPLICAOF", "127.0.0.1", &port]);
-    let locker = connect(&replica).await;
-    let warnings = logs::server_lines(&name(&replica), REPLICA);
-    assert_eq!(warnings.len(), 1, "{warnings:?}");
-    drop(locker);
-    connect(&master).await;
-    assert_eq!(logs::count(&name(&master), REPLICA), 0);
 }
 
 #[tokio::test]
@@ -195,8 +174,8 @@ async fn clock_skew_against_the_server_causes_a_warning() {
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     for (there, clock) in [
-        (now.as_secs() - 7200, "ahead"),
-        (now.as_secs() + 7200, "behind"),
+        (now.as_secs() - 600, "ahead"),
+        (now.as_secs() + 600, "behind"),
     ] {
         let proxy = Proxy::in_front_of(server.port);
         let time = format!("return {{'{there}', '0'}}");

@@ -52,6 +52,7 @@ const RUST_ADVICE: &[(&str, &str)] = &[
     // The library takes the contents of a PEM file, whereas our options take its name.
     ("pass the content of a file with", "use a file with"),
     ("-----`, not its name", "-----`"),
+    ("with `allow_eviction`", "with --allow-eviction"),
     ("ttl must be", "--ttl must be"),
     (": ttl is ", ": --ttl is "),
     ("hold_at_least must", "--hold-at-least must"),

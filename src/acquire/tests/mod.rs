@@ -77,6 +77,7 @@ async fn quorum_process_and_listener(
     ));
     let core = LockerCore::start_on(&Handle::current(), quorum, table, clock, settings());
     core.connect(TIMEOUT).await.unwrap();
+    core.wait_until_usable(TIMEOUT).await.unwrap();
     (CoreHandle(core), listener)
 }
 

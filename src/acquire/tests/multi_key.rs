@@ -7,6 +7,7 @@ async fn fixture() -> (Fixture, [Arc<Key>; 3]) {
     let f = Fixture::on_this_runtime();
     f.store.allow_multi_key_requests();
     f.core.connect(TIMEOUT).await.unwrap();
+    f.core.wait_until_usable(TIMEOUT).await.unwrap();
     let keys = ["a", "b", "c"].map(|name| Arc::new(Key::new("", name.to_owned())));
     (f, keys)
 }

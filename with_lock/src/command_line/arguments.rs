@@ -48,7 +48,7 @@ Exit status: COMMAND's own status, 128+n if it was killed by signal n, or one of
   70   an internal error occurred
   74   the lock was lost before COMMAND had finished, or --max-hold elapsed
   75   the lock was not acquired in time (change this status with -E)
-  77   Redis refused: wrong credentials, a missing permission, or KEY holds something else
+  77   wrong credentials, a missing permission, an unsuitable server, or KEY holds something else
   126  COMMAND could not be run
   127  COMMAND was not found
 
@@ -140,6 +140,11 @@ pub(crate) struct Run {
     /// use. By default, a server that has just started is awaited for 2s, and 0 turns that off
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) restart_grace: Option<Duration>,
+
+    /// Lock on a server whose maxmemory-policy is volatile-ttl or random, although it evicts held locks
+    /// when its memory is full
+    #[arg(long)]
+    pub(crate) allow_eviction: bool,
 
     /// The name that `status` shows for this holder [default: HOST/PID]
     #[arg(long, value_name = "LABEL")]

@@ -10,7 +10,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use crate::exit::{in_command_line_terms, print_diagnostic};
 
 /// The warnings that mean mutual exclusion is at risk. They are shown even without `--verbose`.
-const EXCLUSION_WARNINGS: [&str; 2] = ["eviction_possible", "writable_replica"];
+const EXCLUSION_WARNINGS: [&str; 2] = ["eviction_possible", "cannot_wait_for_replicas"];
 
 /// Which warnings to show.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -105,6 +105,9 @@ impl Run {
         if let Some(grace) = self.restart_grace {
             builder = builder.restart_grace(grace);
         }
+        if self.allow_eviction {
+            builder = builder.allow_eviction(true);
+        }
         builder
     }
 

@@ -14,18 +14,34 @@ fn a_server_that_evicts_is_always_warned_about() {
 }
 
 #[test]
-fn a_replica_that_takes_writes_is_always_warned_about() {
+fn a_server_that_evicts_held_locks_only_refuses_runs() {
+    let server = Server::with(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-ttl"]);
+    let refused = run(&server, "job", "echo ran");
+    assert_eq!((refused.code, &*refused.stdout), (Some(77), ""));
+    assert!(
+        refused.stderr.contains("with --allow-eviction"),
+        "{refused:?}"
+    );
+    assert_eq!(
+        run(&server, "--allow-eviction job", "echo ran").stdout,
+        "ran\n"
+    );
+    for line in ["status job", "list", "release --force job"] {
+        assert_eq!(
+            end_of(&mut with_lock(&server, line)).code,
+            Some(0),
+            "{line}"
+        );
+    }
+}
+
+#[test]
+fn a_replica_that_takes_writes_is_unavailable() {
     let (master, replica) = (Server::start(), Server::start());
-    let _: () = ask(&master, "CONFIG SET repl-diskless-sync yes");
-    // Synchronising with the master would remove the lock.
-    let _: () = ask(&master, "CONFIG SET repl-diskless-sync-delay 600");
     let _: () = ask(&replica, "CONFIG SET replica-read-only no");
     let _: () = ask(&replica, &format!("REPLICAOF 127.0.0.1 {}", master.port));
-    check(
-        &run(&replica, "job", "true"),
-        0,
-        "a replica that takes writes",
-    );
+    let end = run(&replica, "--wait 1s job", "true");
+    check(&end, 69, "a replica that takes writes");
 }
 
 #[test]

@@ -28,6 +28,7 @@ pub(crate) struct ConnectOptions {
     pub(crate) restart_grace: Arc<RestartGrace>,
     /// The count that `wait_for_replicas` has set, if any.
     pub(crate) replicas: Option<u32>,
+    pub(crate) allows_eviction: bool,
 }
 
 impl ConnectOptions {
@@ -43,6 +44,7 @@ impl ConnectOptions {
             resolver,
             restart_grace: RestartGrace::new(None),
             replicas: None,
+            allows_eviction: false,
         }
     }
 

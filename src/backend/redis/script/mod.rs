@@ -80,7 +80,7 @@ pub(crate) enum ServerMode {
 pub(crate) struct Scripts {
     /// Embedded in the source, because passing it as an argument would cost server time on every
     /// call.
-    counter_ttl: Duration,
+    pub(super) counter_ttl: Duration,
     code: [OnceLock<Code>; NAMES.len()],
 }
 

@@ -10,6 +10,7 @@ pub(crate) mod call;
 mod commit;
 mod connect;
 mod failover;
+mod granting;
 mod holders;
 mod in_doubt;
 mod list;
@@ -22,7 +23,6 @@ mod release;
 mod renew;
 mod replicas;
 mod reply;
-mod restart_grace;
 mod shards;
 mod slots;
 mod suitability;
@@ -49,6 +49,7 @@ pub(crate) struct Server {
     clock: Clock,
     mode: ServerMode,
     has_explicit_grace: bool,
+    allows_eviction: bool,
     scripts: Arc<Scripts>,
     missing_pushes: MissingPushes,
     in_doubt: InDoubtRequests,
@@ -93,6 +94,7 @@ impl Server {
             clock,
             mode,
             has_explicit_grace: options.restart_grace.is_explicit(),
+            allows_eviction: options.allows_eviction,
             scripts: Arc::new(Scripts::new(counter_ttl)),
             missing_pushes: MissingPushes::default(),
             in_doubt: InDoubtRequests::default(),

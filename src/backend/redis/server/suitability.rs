@@ -1,6 +1,9 @@
-//! Warns if a server's settings or clock make locks unsafe. This is checked at connect time, and for
-//! a quorum also when a server joins late or is replaced.
+//! Refuses or warns about a server whose settings or clock make locks unsafe.
+//!
+//! Each connection is checked before its first request that can grant a lock. The warnings are only
+//! logged at connect time, and for a quorum also when a server joins late or is replaced.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -9,12 +12,15 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::is_rejection;
-use crate::backend::redis::connection::info::ACTIVE_REPLICA;
+use crate::backend::redis::connection::info::{ACTIVE_REPLICA, ServerInfo};
 use crate::backend::redis::connection::server_time::ClockError;
 use crate::backend::redis::pool::endpoint::Endpoint;
 use crate::backend::redis::server::Server;
-use crate::error::Fault;
+use crate::error::{Fault, RefusalReason};
 use crate::telemetry::events::{emit, event};
+
+/// The policies that evict a key however recently it was renewed.
+const BLIND_POLICIES: [&str; 3] = ["volatile-ttl", "volatile-random", "allkeys-random"];
 
 /// Emits a warning for each risk that the server revealed when the connection was opened.
 pub(super) fn warn_about_risks(connection: &Connection) {
@@ -30,18 +36,6 @@ pub(super) fn warn_about_risks(connection: &Connection) {
                 "redis may evict locks that are held when its memory is full: if it is also a \
                  cache, give the locks their own server; otherwise, set its maxmemory-policy to \
                  noeviction"
-            );
-        });
-    }
-    if info.is_writable_replica {
-        let server = Arc::clone(connection.server());
-        emit(move || {
-            event!(
-                warn,
-                "writable_replica",
-                %server,
-                "redis is a replica that takes writes: the server that it replicates can grant \
-                 the same locks, and overwrite them at any time: connect to a master"
             );
         });
     }
@@ -62,6 +56,45 @@ pub(super) fn warn_about_risks(connection: &Connection) {
 }
 
 impl Server {
+    /// Fails if locks do not work on the connection's server.
+    pub(super) async fn check_suitability(
+        &self,
+        connection: &Connection,
+        deadline: Instant,
+    ) -> Result<(), Fault> {
+        if self.ensure_suitable(connection, &connection.info).is_err() {
+            // A promotion or a new setting does not close the connection.
+            self.ensure_suitable(connection, &connection.inspect(deadline).await?)?;
+        }
+        connection.is_suitable.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn ensure_suitable(&self, connection: &Connection, info: &ServerInfo) -> Result<(), Fault> {
+        if info.is_writable_replica {
+            let cause = io::Error::other(
+                "it is a replica that takes writes, so its master could grant the same locks: \
+                 connect to the master",
+            );
+            return Err(Fault::temporary(connection.server(), cause));
+        }
+        if let Some(policy) = &info.eviction
+            && BLIND_POLICIES.contains(&&**policy)
+            && !self.allows_eviction
+        {
+            let fault = connection.refusal(format!("maxmemory-policy is {policy}"));
+            return Err(fault.because(RefusalReason::Eviction));
+        }
+        // Two clients' clocks could otherwise be further apart than the counter lives (P8).
+        if let Some(ClockError { direction, by }) = info.clock_error
+            && by > self.scripts.counter_ttl / 2
+        {
+            let text = format!("this machine's clock is {}s {direction}", by.as_secs());
+            return Err(connection.refusal(text).because(RefusalReason::Clock));
+        }
+        Ok(())
+    }
+
     /// Returns `true` if the caller should [check the risks](Self::check_risks), because the server
     /// missed the check at connect time, or has been restarted or replaced since.
     pub(crate) fn take_due_risk_check(&self) -> bool {

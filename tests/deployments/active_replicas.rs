@@ -1,32 +1,32 @@
 //! KeyDB's active replication, in which both servers accept writes and replicate each other.
 
-use redlease::Locker;
+use std::assert_matches;
+
+use redlease::{Error, Locker};
 use testkit::{Proxy, Server};
 
-use crate::common::logs;
 use crate::common::rules::refusal_cause;
+
+const INFO: &str = "# Replication\r\nrole:active-replica\r\nslave_read_only:0\r\n";
 
 /// Returns a proxy that reports the role as KeyDB does.
 fn active_replica(server: &Server) -> Proxy {
     let proxy = Proxy::in_front_of(server.port);
-    let info = "# Replication\r\nrole:active-replica\r\nslave_read_only:0\r\n";
-    proxy.replace("INFO", &["ECHO", info]);
+    proxy.replace("INFO", &["ECHO", INFO]);
     proxy.rewrite_replies("$6\r\nmaster\r\n", "$14\r\nactive-replica\r\n");
     proxy
 }
 
 #[tokio::test]
-async fn an_active_replica_causes_a_warning() {
-    logs::capture();
+async fn an_active_replica_is_unavailable() {
     let server = Server::start();
     if !server.has_hello() {
         return;
     }
-    let proxy = active_replica(&server);
-    let locker = Locker::connect(proxy.url()).await.unwrap();
-    drop(locker.mutex("k").lock().await.unwrap());
-    let warnings = logs::server_lines(&proxy.server(), "is a replica that takes writes");
-    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    let proxy = Proxy::in_front_of(server.port);
+    proxy.replace("INFO", &["ECHO", INFO]);
+    let error = Locker::connect(proxy.url()).await.unwrap_err();
+    assert_matches!(error, Error::Unavailable { source, .. } if source.to_string().contains("takes writes"));
 }
 
 #[tokio::test]

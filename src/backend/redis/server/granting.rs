@@ -1,8 +1,10 @@
-//! Blocks requests that could grant a lock while the server is in its `restart_grace` period (P15).
+//! Blocks requests that could grant a lock if the server is unsuitable, or while it is in its
+//! `restart_grace` period (P15).
 //!
 //! Renewals, checks, releases and quorum repairs are still allowed. They only affect holders that
 //! acquired their lock before the restart, or from other servers.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
@@ -15,8 +17,8 @@ use crate::backend::redis::server::Server;
 use crate::error::Fault;
 
 impl Server {
-    /// Fails if the script could grant a lock and this connection's server is still in its grace
-    /// period.
+    /// Fails if the script could grant a lock and this connection's server is unsuitable or still
+    /// in its grace period.
     ///
     /// Nothing is sent during the grace period, so no redirection tells us if a cluster master has been
     /// demoted. Its callers can therefore keep waiting until the period ends.
@@ -26,8 +28,11 @@ impl Server {
         connection: &Connection,
         deadline: Instant,
     ) -> Result<(), Fault> {
-        if !self.waits_for_grace(script) {
+        if !self.can_grant(script) {
             return Ok(());
+        }
+        if !connection.is_suitable.load(Ordering::Relaxed) {
+            Box::pin(self.check_suitability(connection, deadline)).await?;
         }
         // A quorum also uses servers that failed the checks at connect time, so check again here.
         self.check_uptime(connection)?;
@@ -43,6 +48,7 @@ impl Server {
     }
 
     /// Waits out the default grace period of the masters that the current runtime is connected to.
+    /// Fails if one of them is unsuitable.
     pub(super) async fn wait_until_usable(&self, timeout: Duration) -> Result<(), Fault> {
         let deadline = Instant::now() + timeout;
         let mut end = None;
@@ -72,8 +78,8 @@ impl Server {
         Ok(())
     }
 
-    /// Returns `true` if the script has to wait for the grace period to end.
-    fn waits_for_grace(&self, script: Script) -> bool {
+    /// Returns `true` if the script can grant a lock on this server.
+    fn can_grant(&self, script: Script) -> bool {
         match script {
             // In a quorum, the queue only nominates a waiter (T1). It has to stay on the same
             // server, because that is where other processes expect it.

@@ -1,0 +1,212 @@
+//! Servers on which locks do not work.
+
+use std::assert_matches;
+use std::error::Error as _;
+use std::time::{Duration, UNIX_EPOCH};
+
+use redis::pipe;
+use redlease::{Error, Locker, blocking};
+use testkit::*;
+
+use crate::common::waiters::*;
+
+fn set_policy(server: &Server, policy: &str) {
+    server.command::<()>(&["CONFIG", "SET", "maxmemory", "100mb"]);
+    server.command::<()>(&["CONFIG", "SET", "maxmemory-policy", policy]);
+}
+
+/// Lockers only check a server when they open a connection to it.
+fn disconnect_lockers(server: &Server) {
+    for kind in ["normal", "pubsub"] {
+        server.command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
+    }
+}
+
+#[track_caller]
+fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, Error>, words: &str) {
+    let error = outcome.unwrap_err();
+    assert_matches!(error, Error::Refused { .. });
+    assert!(error.to_string().contains(words), "{error}");
+}
+
+#[tokio::test]
+async fn a_policy_that_evicts_held_locks_is_refused_unless_it_is_allowed() {
+    let Some(server) = Server::with_command("HELLO") else {
+        return;
+    };
+    for policy in ["volatile-ttl", "volatile-random", "allkeys-random"] {
+        set_policy(&server, policy);
+        assert_refused(Locker::connect(server.url()).await, "`allow_eviction`");
+        let lazy = Locker::builder().connect_lazily(server.url()).unwrap();
+        for lock in each_kind(&lazy) {
+            assert_refused(lock.lock().await, "maxmemory-policy");
+        }
+        assert!(lazy.list("").await.unwrap().is_empty());
+
+        let by_setter = Locker::builder().allow_eviction(true).connect(server.url());
+        let by_url = Locker::connect(format!("{}&allow_eviction=true", server.url()));
+        for locker in [by_setter.await.unwrap(), by_url.await.unwrap()] {
+            locker.mutex(unique_key()).run(async |_| ()).await.unwrap();
+        }
+    }
+    let url = server.url();
+    let builder = blocking::Locker::builder().allow_eviction(true);
+    done(tokio::task::spawn_blocking(|| builder.connect(url)))
+        .await
+        .unwrap();
+    let unclear = Locker::connect(format!("{}&allow_eviction=maybe", server.url())).await;
+    assert_matches!(unclear, Err(Error::Invalid { .. }));
+}
+
+#[tokio::test]
+async fn the_other_policies_and_a_server_without_a_limit_are_accepted() {
+    let server = Server::with(&["--maxmemory-policy", "volatile-ttl"]);
+    connect(&server).await;
+    for policy in [
+        "noeviction",
+        "volatile-lru",
+        "volatile-lfu",
+        "allkeys-lru",
+        "allkeys-lfu",
+    ] {
+        set_policy(&server, policy);
+        connect(&server).await;
+    }
+}
+
+#[tokio::test]
+async fn after_connecting_only_acquires_are_refused_and_only_until_the_server_is_fixed() {
+    let Some(server) = Server::with_command("HELLO") else {
+        return;
+    };
+    let locker = connect(&server).await;
+    let guard = locker.mutex("held").ttl(TTL).lock().await.unwrap();
+    set_policy(&server, "volatile-ttl");
+    disconnect_lockers(&server);
+
+    for lock in each_kind(&locker) {
+        assert_refused(lock.lock().await, "maxmemory-policy");
+    }
+    guard.renew().await.unwrap();
+    guard.commit::<()>(pipe().set("data", 1)).await.unwrap();
+    assert!(locker.mutex("held").holder().await.unwrap().is_some());
+    assert_eq!(locker.list("held").await.unwrap().len(), 1);
+    guard.unlock().await.unwrap();
+
+    set_policy(&server, "noeviction");
+    locker.mutex("mutex").lock().await.unwrap();
+}
+
+#[tokio::test]
+async fn p1_a_writable_replica_grants_nothing_until_it_is_promoted() {
+    let master = Server::start();
+    let Some(replica) = Server::with_command("HELLO") else {
+        return;
+    };
+    replica.command::<()>(&["CONFIG", "SET", "replica-read-only", "no"]);
+    replica.command::<()>(&["REPLICAOF", "127.0.0.1", &master.port.to_string()]);
+    let error = Locker::connect(replica.url()).await.unwrap_err();
+    assert_matches!(error, Error::Unavailable { .. });
+    let cause = error.source().unwrap().to_string();
+    assert!(cause.contains("a replica that takes writes"), "{cause}");
+
+    let lock = Locker::builder()
+        .connect_lazily(replica.url())
+        .unwrap()
+        .mutex("key");
+    let at_once = lock.clone().outage_limit(Duration::ZERO);
+    assert_matches!(at_once.lock().await, Err(Error::Unavailable { .. }));
+    replica.command::<()>(&["REPLICAOF", "NO", "ONE"]);
+    lock.lock().await.unwrap();
+}
+
+#[tokio::test]
+async fn p8_clocks_that_differ_by_over_half_of_the_counters_ttl_are_refused() {
+    let Some(server) = Server::with_command("HELLO") else {
+        return;
+    };
+    let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
+    for there in [now - 2400, now + 2400] {
+        let proxy = Proxy::in_front_of(server.port);
+        proxy.replace(
+            "TIME",
+            &["EVAL", &format!("return {{'{there}', '0'}}"), "0"],
+        );
+        assert_refused(Locker::connect(proxy.url()).await, "synchronize them");
+        let builder = Locker::builder().fencing_counter_ttl(Duration::from_hours(2));
+        builder.connect(proxy.url()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_quorum_outvotes_one_unsuitable_server_but_not_two() {
+    let servers = Servers::start(3);
+    if !servers.0[0].has_hello() {
+        return;
+    }
+    for bad in &servers.0 {
+        set_policy(bad, "allkeys-random");
+        let [one, other] = [(); 2].map(|()| Locker::quorum(servers.urls()));
+        let (one, other) = (one.await.unwrap(), other.await.unwrap());
+        let key = unique_key();
+        let guard = one.mutex(&key).lock().await.unwrap();
+        let waiter = wait_for(&other.mutex(&key));
+        until_one_waits(&one.mutex(&key)).await;
+        guard.unlock().await.unwrap();
+        done(waiter).await.unlock().await.unwrap();
+        set_policy(bad, "noeviction");
+    }
+    servers.0[..2]
+        .iter()
+        .for_each(|bad| set_policy(bad, "allkeys-random"));
+    assert_refused(Locker::quorum(servers.urls()).await, "maxmemory-policy");
+}
+
+#[tokio::test]
+async fn every_master_of_a_cluster_is_checked() {
+    let cluster = Cluster::three_masters();
+    if !cluster.nodes[0].has_hello() {
+        return;
+    }
+    let locker = Locker::cluster(cluster.urls()).await.unwrap();
+    for (bad, node) in cluster.nodes.iter().enumerate() {
+        set_policy(node, "volatile-random");
+        disconnect_lockers(node);
+        assert_refused(
+            locker.mutex(cluster.key_at(bad)).lock().await,
+            "maxmemory-policy",
+        );
+        let good = locker.mutex(cluster.key_at((bad + 1) % 3));
+        good.run(async |_| ()).await.unwrap();
+        // `connect` does not wait long for the slowest master, whose acquires are refused instead.
+        let late = async {
+            let locker = Locker::cluster(cluster.urls()).await?;
+            locker.mutex(cluster.key_at(bad)).lock().await
+        };
+        assert_refused(late.await, "maxmemory-policy");
+        set_policy(node, "noeviction");
+    }
+}
+
+#[tokio::test]
+async fn a_master_that_sentinel_promotes_is_checked() {
+    let set = Sentinels::start();
+    let old = set.master();
+    if !set.servers[old].has_hello() {
+        return;
+    }
+    for replica in set.replicas() {
+        set_policy(&set.servers[replica], "volatile-ttl");
+    }
+    let locker = Locker::sentinel(set.urls(), MASTER).await.unwrap();
+    set.failover(old).await;
+    let refused = async {
+        loop {
+            if let outcome @ Err(Error::Refused { .. }) = locker.mutex(unique_key()).lock().await {
+                return outcome;
+            }
+        }
+    };
+    let outcome = within(DEADLINE, "the new master is refused", refused).await;
+    assert_refused(outcome, "maxmemory-policy");
+}
