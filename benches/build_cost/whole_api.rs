@@ -55,7 +55,7 @@ async fn lead(locker: &Locker) -> Result<(), Error> {
     let term = campaign.elected().await?;
     term.renew().await?;
     term.commit::<()>(&redis::pipe()).await?;
-    term.run_until_ended(async {}).await;
+    let _ = term.run_until_ended(async {}).await;
     campaign.resign().await
 }
 

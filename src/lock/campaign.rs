@@ -607,6 +607,16 @@ impl Term {
     /// assert_eq!(term.run_until_ended(sweep()).await, None);
     /// # Ok(()) }
     /// ```
+    ///
+    /// Ignoring the result would hide the future's errors, so it causes a warning:
+    ///
+    /// ```compile_fail
+    /// #![deny(unused_must_use)]
+    /// async fn lead(term: redlease::Term) {
+    ///     term.run_until_ended(async { std::fs::remove_file("stale") }).await;
+    /// }
+    /// ```
+    #[must_use = "this is the output of the future, or `None` if the term ended first"]
     pub async fn run_until_ended<F: Future>(&self, future: F) -> Option<F::Output> {
         self.lease.run_job(pin!(future), self.ended()).await
     }

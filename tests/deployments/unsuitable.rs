@@ -94,7 +94,7 @@ async fn after_connecting_only_acquires_are_refused_and_only_until_the_server_is
     guard.unlock().await.unwrap();
 
     set_policy(&server, "noeviction");
-    locker.mutex("mutex").lock().await.unwrap();
+    drop(locker.mutex("mutex").lock().await.unwrap());
 }
 
 #[tokio::test]
@@ -117,7 +117,7 @@ async fn p1_a_writable_replica_grants_nothing_until_it_is_promoted() {
     let at_once = lock.clone().outage_limit(Duration::ZERO);
     assert_matches!(at_once.lock().await, Err(Error::Unavailable { .. }));
     replica.command::<()>(&["REPLICAOF", "NO", "ONE"]);
-    lock.lock().await.unwrap();
+    drop(lock.lock().await.unwrap());
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ async fn serve(
                 }
             }
         };
-        term.run_until_ended(work).await; // when the term ends, the campaign rejoins the queue
+        let _ = term.run_until_ended(work).await; // when the term ends, the campaign rejoins the queue
     }
     Ok(())
 }

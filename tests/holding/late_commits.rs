@@ -36,6 +36,7 @@ impl<'a> Link<'a> {
 
     /// Has a commit of `charging` held back, ends its call, and delivers it afterwards. A caller that
     /// gets an error looks whether it ran, and one that cancelled it commits `settled`.
+    #[expect(clippy::future_not_send, reason = "the tests run it on one thread")]
     async fn assert_late_commit_is_not_run(
         &self,
         ending: Ending,
