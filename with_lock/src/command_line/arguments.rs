@@ -115,7 +115,8 @@ pub(crate) struct Run {
     #[arg(long, value_name = "LIMIT", group = "kind")]
     pub(crate) permits: Option<u64>,
 
-    /// How long the lock stays taken if with_lock or its host dies
+    /// Terminate COMMAND if the lock cannot be renewed for this long. If with_lock or its host dies,
+    /// the lock stays taken for this plus --grace
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration::parse)]
     pub(crate) ttl: Duration,
 
@@ -136,8 +137,8 @@ pub(crate) struct Run {
     #[arg(long, value_name = "COUNT")]
     pub(crate) replicas: Option<u32>,
 
-    /// Do not lock on a server that has been up for less than this. Set it to the longest --ttl in
-    /// use. By default, a server that has just started is awaited for 2s, and 0 turns that off
+    /// Do not lock on a server that has been up for less than this. Set it to the longest --ttl
+    /// plus --grace in use. By default, a server that has just started is awaited for 2s, and 0 turns that off
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) restart_grace: Option<Duration>,
 

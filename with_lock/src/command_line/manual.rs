@@ -15,8 +15,9 @@ const DESCRIPTION: [&str; 3] = [
      exits, and then exits with COMMAND's status. In the meantime, other runs that use the same \
      key and the same Redis wait for the lock, whichever host they are on. They get it in the \
      order in which they arrived.",
-    "The lock is renewed for as long as COMMAND runs. If the lock is lost anyway, COMMAND and \
-     every process that it started receive SIGTERM, followed by SIGKILL after --grace.",
+    "The lock is renewed for as long as COMMAND runs. If that fails for --ttl, or the lock is \
+     lost, COMMAND and every process that it started receive SIGTERM, followed by SIGKILL after \
+     --grace. The lease lasts for --ttl plus --grace, so that they are gone before it expires.",
     "--man-page prints this page, and --completions prints a completion script for a shell.",
 ];
 
@@ -35,8 +36,8 @@ const SIGNALS: [&str; 4] = [
 ];
 
 const LIMITS: [&str; 5] = [
-    "The lock can be lost while COMMAND is running. This can happen if Redis is unavailable for \
-     two thirds of --ttl, if the key is deleted or evicted, or in a failover or a restart (see \
+    "The lock can be lost while COMMAND is running. This can happen if the key is \
+     deleted or evicted, or in a failover or a restart (see \
      --replicas and --restart-grace). Another run may then get the lock before the job has \
      exited. If that could cause damage, check REDLEASE_FENCING_TOKEN where the data is stored.",
     "The lock is not renewed while with_lock is suspended or while the machine is asleep.",

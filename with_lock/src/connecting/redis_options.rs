@@ -8,7 +8,7 @@ use clap::Args;
 use redlease::redis::{ErrorKind, IntoConnectionInfo, RedisError, parse_redis_url};
 use redlease::{Builder, Credentials, Error, Locker};
 
-use crate::command_line::stray_characters;
+use crate::command_line::{duration, stray_characters};
 use crate::connecting::credentials;
 use crate::connecting::deployment_url::{DeploymentUrl, Kind};
 use crate::exit::{Failure, USAGE};
@@ -141,6 +141,22 @@ impl RedisOptions {
             }),
             Err(failure) => Err(failure.with_hint(self.url_hint(&urls))),
         }
+    }
+
+    /// Returns the `restart_grace` that the URLs set. The library rejects one that is invalid, or that
+    /// differs between them.
+    pub(crate) fn restart_grace(&self) -> Option<Duration> {
+        let urls = self.urls().ok()?;
+        urls.iter().chain(&self.sentinel).find_map(|url| {
+            // redis-rs cannot parse a deployment's URL as a whole.
+            let (_, query) = url.split_once('?')?;
+            let url = parse_redis_url(&format!("redis://host?{query}"))?;
+            let (_, value) = url.query_pairs().find(|(name, _)| {
+                let letters = name.replace(|c: char| !c.is_ascii_alphanumeric(), "");
+                letters.eq_ignore_ascii_case("restartgrace")
+            })?;
+            duration::parse(&value).ok()
+        })
     }
 
     /// Returns the Sentinel, Cluster or quorum URL among `urls`, if there is one. Fails if there

@@ -57,9 +57,9 @@ impl Heartbeat {
         }
     }
 
-    /// Returns whether the lease has at most two regular heartbeats left.
-    pub(crate) fn is_near_end(self, ttl: Duration) -> bool {
-        self.lease_left() <= interval(ttl) * 2
+    /// Returns whether the lease has at most two regular heartbeats left besides `reserve`.
+    pub(crate) fn is_near_end(self, ttl: Duration, reserve: Duration) -> bool {
+        self.lease_left().saturating_sub(reserve) <= interval(ttl) * 2
     }
 
     /// Returns the longest time for which this heartbeat lets the job keep running.

@@ -2,6 +2,7 @@
 
 pub(crate) mod job;
 pub(crate) mod launcher;
+pub(crate) mod lease;
 pub(crate) mod shebang;
 pub(crate) mod supervisor;
 pub(crate) mod watcher;

@@ -16,6 +16,7 @@ use crate::exit::print_diagnostic;
 use crate::output::name::quoted;
 use crate::supervision::heartbeat::{Heartbeat, min_silence};
 use crate::supervision::job::{Change, Job};
+use crate::supervision::lease::Lease;
 use crate::supervision::resumption::Resumption;
 use crate::supervision::watcher::POLL_INTERVAL;
 use crate::system::processes::Group;
@@ -30,6 +31,8 @@ const LEFTOVER_NOTICE_DELAY: Duration = Duration::from_secs(2);
 /// The reason for terminating a job early.
 pub(crate) enum Interruption {
     Lost,
+    /// The rest of the lease is just enough for the job to clean up.
+    NotRenewed,
     MaxHold(Duration),
     WatcherDied,
 }
@@ -38,10 +41,12 @@ pub(crate) struct Supervisor<'a> {
     job: &'a mut Job,
     guard: &'a LockGuard,
     signals: &'a mut Signals,
-    ttl: Duration,
+    lease: Lease,
     next_heartbeat: Instant,
     /// How long the job has to clean up, or zero if we are not terminating it.
     grace: Duration,
+    /// Whether that time ends early if the lease expires, because it began under the lock.
+    ends_with_lease: bool,
     /// When the job could first act on `SIGTERM`. The scans before that do not count against its
     /// time to clean up.
     grace_start: Option<Instant>,
@@ -63,15 +68,16 @@ impl<'a> Supervisor<'a> {
         job: &'a mut Job,
         guard: &'a LockGuard,
         signals: &'a mut Signals,
-        ttl: Duration,
+        lease: Lease,
     ) -> Self {
         Self {
             job,
             guard,
             signals,
-            ttl,
+            lease,
             next_heartbeat: Instant::now(),
             grace: Duration::ZERO,
+            ends_with_lease: false,
             grace_start: None,
             sign_of_life: Heartbeat::Lost {
                 clean_up_until: Duration::ZERO,
@@ -109,13 +115,18 @@ impl<'a> Supervisor<'a> {
             if !self.job.has_watcher() {
                 return Err(Interruption::WatcherDied);
             }
+            let time_to_work = self.lease.time_to_work(self.guard);
+            if time_to_work.is_zero() && !self.guard.is_lost() {
+                return Err(Interruption::NotRenewed);
+            }
             tokio::select! {
                 biased;
                 () = lost.cancelled() => return Err(Interruption::Lost),
                 interruption = &mut too_long => return Err(interruption),
+                () = sleep(time_to_work) => {}
                 () = sleep_until(self.next_heartbeat) => {
                     self.send_heartbeat();
-                    self.prepare_for_loss();
+                    self.prepare_for_loss(self.lease.reserve());
                     self.report_leftover();
                 }
                 signal = self.signals.next() => {
@@ -130,9 +141,10 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// If the lease is about to end, makes sure that we can signal the job without a slow scan.
-    fn prepare_for_loss(&mut self) {
-        if !self.heartbeat().is_near_end(self.ttl) {
+    /// If the lease has little more than `reserve` left, makes sure that we can signal the job
+    /// without a slow scan.
+    fn prepare_for_loss(&mut self, reserve: Duration) {
+        if !self.heartbeat().is_near_end(self.lease.ttl, reserve) {
             self.job.processes.forget_strangers();
         } else if let Some(strangers) = self.job.processes.find_strangers(self.keep_alive()) {
             self.job.processes.skip_strangers(strangers);
@@ -184,12 +196,16 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "terminated"
-    /// or "killed", for use in a message.
-    pub(crate) async fn stop(&mut self, grace: Duration) -> &'static str {
+    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`, or when the lease
+    /// expires. Returns "terminated" or "killed", for use in a message.
+    pub(crate) async fn stop(&mut self, mut grace: Duration) -> &'static str {
+        self.ends_with_lease = !self.guard.is_lost();
+        if self.has_expired() {
+            grace = self.lease.grace;
+        }
         // The key expires in a moment, so there is no time for a `SIGTERM` that the job could not
         // act on anyway.
-        let is_urgent = grace.is_zero() && self.guard.lost_reason() == Some(LostReason::Expired);
+        let is_urgent = grace.is_zero() && self.has_expired();
         if !is_urgent && self.terminate(grace).await {
             return "terminated";
         }
@@ -222,16 +238,51 @@ impl<'a> Supervisor<'a> {
         // A suspended process cannot handle the signal until it is resumed.
         self.resume();
         self.grace_start.get_or_insert_with(Instant::now);
-        timeout(grace, self.wait_for_all()).await.is_ok()
+        let _ = timeout(grace, self.wait_within_lease()).await;
+        self.job.has_ended()
+    }
+
+    fn has_expired(&self) -> bool {
+        self.guard.lost_reason() == Some(LostReason::Expired)
+    }
+
+    fn is_cut_short(&self) -> bool {
+        self.ends_with_lease && self.has_expired()
+    }
+
+    /// Like [`Self::wait_for_all`], but gives up if the job's time to clean up is cut short.
+    async fn wait_within_lease(&mut self) {
+        let lost = self.guard.lost();
+        loop {
+            // Read this first, so that an expiry right after the check below still wakes us.
+            let was_held = !self.guard.is_lost();
+            if self.job.has_ended() || self.is_cut_short() {
+                return;
+            }
+            tokio::select! {
+                () = lost.cancelled(), if was_held => {}
+                () = self.handle_next_event() => {}
+            }
+        }
     }
 
     async fn wait_for_all(&mut self) {
         while !self.job.has_ended() {
-            tokio::select! {
-                () = sleep_until(self.next_heartbeat) => self.send_heartbeat(),
-                signal = self.signals.next() => self.forward_signal(signal),
-                change = self.job.changed() => self.handle_change(change),
+            self.handle_next_event().await;
+        }
+    }
+
+    /// Handles one event while the job is being terminated. Cancel safe.
+    async fn handle_next_event(&mut self) {
+        tokio::select! {
+            () = sleep_until(self.next_heartbeat) => {
+                self.send_heartbeat();
+                if !self.guard.is_lost() {
+                    self.prepare_for_loss(Duration::ZERO);
+                }
             }
+            signal = self.signals.next() => self.forward_signal(signal),
+            change = self.job.changed() => self.handle_change(change),
         }
     }
 
@@ -266,15 +317,16 @@ impl<'a> Supervisor<'a> {
         }
         // We send no heartbeats while the job reacts to `SIGTSTP`, so only give it that chance if
         // the watcher would step in before the lease ends.
-        let is_suspended = if self.heartbeat().time_to_run(self.ttl) < min_silence(self.ttl) {
-            self.job.processes.freeze(Duration::ZERO)
-        } else {
-            tokio::select! {
-                biased;
-                () = self.signals.wait_for(Signal::CONT) => false,
-                is_suspended = self.job.suspend() => is_suspended,
-            }
-        };
+        let is_suspended =
+            if self.heartbeat().time_to_run(self.lease.ttl) < min_silence(self.lease.ttl) {
+                self.job.processes.freeze(Duration::ZERO)
+            } else {
+                tokio::select! {
+                    biased;
+                    () = self.signals.wait_for(Signal::CONT) => false,
+                    is_suspended = self.job.suspend() => is_suspended,
+                }
+            };
         // Suspending the job blocks this thread for a moment, in which `SIGCONT` may have arrived.
         let continued = self.signals.wait_for(Signal::CONT);
         if timeout(SIGNAL_DELIVERY, continued).await.is_err() && is_suspended {
@@ -291,8 +343,12 @@ impl<'a> Supervisor<'a> {
 
     fn heartbeat(&self) -> Heartbeat {
         let used = self.grace_start.map(|start| start.elapsed());
-        let grace_left = self.grace.saturating_sub(used.unwrap_or_default());
-        Heartbeat::new(self.guard, self.ttl, grace_left)
+        let grace_left = if self.is_cut_short() {
+            Duration::ZERO
+        } else {
+            self.grace.saturating_sub(used.unwrap_or_default())
+        };
+        Heartbeat::new(self.guard, self.lease.ttl, grace_left)
     }
 
     /// Returns a function for a scan to call, which keeps sending heartbeats.
@@ -304,25 +360,25 @@ impl<'a> Supervisor<'a> {
         move || {
             if Instant::now() >= due.get() {
                 let heartbeat = self.heartbeat();
-                if !heartbeat.time_to_run(self.ttl).is_zero() {
+                if !heartbeat.time_to_run(self.lease.ttl).is_zero() {
                     self.job.send_heartbeat(match heartbeat {
                         Heartbeat::Lost { .. } if self.grace_start.is_none() => self.sign_of_life,
                         _ => heartbeat,
                     });
-                    due.set(Instant::now() + heartbeat.time_to_next_in_scan(self.ttl));
+                    due.set(Instant::now() + heartbeat.time_to_next_in_scan(self.lease.ttl));
                 }
             }
         }
     }
 
     fn may_run(&self) -> bool {
-        !self.heartbeat().time_to_run(self.ttl).is_zero()
+        !self.heartbeat().time_to_run(self.lease.ttl).is_zero()
     }
 
     /// Sends a heartbeat with all the time that the job may have now, and returns it.
     fn grant_time(&mut self) -> Heartbeat {
         let heartbeat = self.heartbeat();
-        self.sign_of_life = heartbeat.without_new_time(self.ttl);
+        self.sign_of_life = heartbeat.without_new_time(self.lease.ttl);
         self.job.send_heartbeat(heartbeat);
         heartbeat
     }
@@ -334,8 +390,8 @@ impl<'a> Supervisor<'a> {
         // Send the heartbeat before `SIGCONT`. Otherwise, if we were stopped in between, the watcher
         // would believe that a running job is still suspended.
         let heartbeat = self.grant_time();
-        let mut pause = heartbeat.time_to_next(self.ttl);
-        if !heartbeat.time_to_run(self.ttl).is_zero()
+        let mut pause = heartbeat.time_to_next(self.lease.ttl);
+        if !heartbeat.time_to_run(self.lease.ttl).is_zero()
             && let Some(found) = scan
             && let Some(resumption) = self.resumption.take()
         {

@@ -19,6 +19,7 @@ use crate::exit::{
 use crate::output::report;
 use crate::supervision::job::Job;
 use crate::supervision::launcher::{self, Launch};
+use crate::supervision::lease::Lease;
 use crate::supervision::shebang;
 use crate::supervision::supervisor::{Interruption, Supervisor};
 use crate::supervision::watcher::Watcher;
@@ -78,6 +79,15 @@ impl Run {
             return Ok(Exit::Code(self.not_acquired()));
         };
         let acquired = Instant::now();
+        // A lock that was granted to a waiter starts with a lease of at most 3 s.
+        let lease = self.lease();
+        if !lease.grace.is_zero()
+            && lease.time_to_work(&guard) < lease.ttl / 2
+            && let Err(error) = guard.renew().await
+            && !guard.is_lost()
+        {
+            return Err(client.explain(error));
+        }
         match self.start(&guard, &mut signals, children).await {
             Ok(job) => Ok(self.supervise(job, guard, acquired, &mut signals).await),
             Err(error) => {
@@ -94,6 +104,11 @@ impl Run {
 
     fn not_acquired(&self) -> u8 {
         self.conflict_exit_code.unwrap_or(NOT_ACQUIRED)
+    }
+
+    fn lease(&self) -> Lease {
+        let restart_grace = self.restart_grace.or_else(|| self.redis.restart_grace());
+        Lease::new(self.ttl, self.grace, restart_grace)
     }
 
     fn builder(&self) -> Builder {
@@ -119,6 +134,7 @@ impl Run {
             None if self.exclusive => locker.writer(key),
             None => locker.mutex(key),
         };
+        let lock = lock.ttl(self.lease().length()).renew_every(self.ttl / 3);
         let lock = match &self.owner {
             Some(label) => lock.owner(label),
             None => lock,
@@ -239,9 +255,7 @@ impl Run {
         signals.catch(&[Signal::WINCH, Signal::CONT])?;
         let watcher = Watcher {
             ttl: self.ttl,
-            // The watcher must end the job before the lease expires, so it cannot use a grace
-            // period longer than the TTL.
-            grace: self.grace.min(self.ttl),
+            grace: self.lease().grace,
             group: Group::choose(),
             own_program: launcher::own_program(),
             launch: Launch {
@@ -260,7 +274,7 @@ impl Run {
         acquired: Instant,
         signals: &mut Signals,
     ) -> Exit {
-        let mut supervisor = Supervisor::new(&mut job, &guard, signals, self.ttl);
+        let mut supervisor = Supervisor::new(&mut job, &guard, signals, self.lease());
         let interruption = match supervisor.wait(self.max_hold).await {
             Ok(status) => {
                 job.kill_watcher();
@@ -277,10 +291,8 @@ impl Run {
         let outcome = format!("the command was {}", supervisor.stop(self.grace).await);
         job.kill_watcher();
         let (status, cause) = match interruption {
-            Interruption::Lost => {
-                if let Err(lost) = guard.ensure_held() {
-                    print_diagnostic(join_sentences(&with_causes(&lost.into()), &outcome));
-                }
+            Interruption::Lost | Interruption::NotRenewed => {
+                print_diagnostic(join_sentences(&self.explain_loss(guard).await, &outcome));
                 return Exit::Code(LOST);
             }
             Interruption::MaxHold(limit) => (
@@ -293,6 +305,19 @@ impl Run {
         let cause = format!("lock {:?}: {cause}", self.key);
         print_diagnostic(join_sentences(&cause, &outcome));
         Exit::Code(status)
+    }
+
+    /// Says why the job could not keep the lock, and releases it if it is still ours.
+    async fn explain_loss(&self, guard: LockGuard) -> String {
+        if let Err(lost) = guard.ensure_held() {
+            return with_causes(&lost.into());
+        }
+        let message = format!("lock {:?}: the lease was not renewed in time", self.key);
+        // Whatever kept the renewals from working is likely to fail the release too.
+        match guard.unlock().await {
+            Ok(()) => message,
+            Err(error) => join_sentences(&message, &with_causes(&error)),
+        }
     }
 
     /// Explains exit status 127 after `-c ./script`. The shell prints "not found" even if the
@@ -330,7 +355,8 @@ impl Run {
                 true
             }
             Err(error) => {
-                let expiry = self.ttl.max(self.hold_at_least.unwrap_or_default());
+                let min_hold = self.hold_at_least.unwrap_or_default();
+                let expiry = self.lease().length().max(min_hold);
                 let outcome = format!("the lock may still be held, but expires within {expiry:?}");
                 print_diagnostic(join_sentences(&with_causes(&error), &outcome));
                 true

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rustix::net::{SendFlags, send};
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::{DEADLINE, Proxy, Server, eventually_blocking};
+use testkit::{DEADLINE, NO_GRACE, Proxy, Server, bare, eventually_blocking};
 
 use crate::common::{
     PROGRAM, Running, as_pid, ask, end_of, eventually_waiting, shell, state, with_lock,
@@ -51,11 +51,15 @@ struct Scene {
 
 impl Scene {
     fn start(options: &str, trap: &str) -> Self {
+        Self::with_query(options, NO_GRACE, trap)
+    }
+
+    fn with_query(options: &str, query: &str, trap: &str) -> Self {
         let server = Server::start();
         let link = Proxy::in_front_of(server.port);
         let mut command = with_lock(&server, &format!("{options} job -- bash -c"));
         command.arg(format!("{trap}\n{STEPS}"));
-        command.env("REDIS_URL", link.url());
+        command.env("REDIS_URL", bare(link.url()) + query);
         let mut running = Running::start(command.current_dir(server.folder()));
         let pids = running.line();
         let (job, watcher) = pids.split_once(' ').expect("the job should start");
@@ -121,7 +125,7 @@ impl Scene {
 
 #[test]
 fn p1_a_job_is_suspended_in_time_if_with_lock_is_stopped_at_the_end_of_an_outage() {
-    let scene = Scene::start("--ttl 6s", "");
+    let scene = Scene::start("--ttl 4s --grace 2s", STUBBORN);
     scene.link.hold();
     eventually_blocking("the lease has almost ended", || scene.millis_left() < 900);
     scene.running.signal(Signal::STOP);
@@ -129,6 +133,68 @@ fn p1_a_job_is_suspended_in_time_if_with_lock_is_stopped_at_the_end_of_an_outage
     scene.assert_no_late_steps();
     scene.running.signal(Signal::CONT);
     scene.assert_lost();
+}
+
+#[test]
+fn p1_a_job_that_is_cut_off_is_gone_before_the_lock_is_free() {
+    let cases = [
+        ("", NO_GRACE),
+        ("--ttl 3s --grace 9s", NO_GRACE),
+        ("--ttl 6s --restart-grace 6s", ""),
+        ("--ttl 5s --grace 1h", "?restartGrace=7"),
+        ("--ttl 6s --max-hold 2s --grace 1h --restart-grace 6s", ""),
+    ];
+    thread::scope(|scope| {
+        for (options, query) in cases {
+            scope.spawn(move || {
+                let scene = Scene::with_query(options, query, STUBBORN);
+                scene.link.hold();
+                eventually_blocking("the lease is ending", || scene.millis_left() < 6000);
+                scene.next_holder();
+                scene.assert_no_late_steps();
+                let stderr = scene.assert_lost();
+                assert!(stderr.contains("The command was killed"), "{stderr}");
+            });
+        }
+    });
+}
+
+#[test]
+fn p1_a_job_that_is_cut_off_cleans_up_while_it_has_the_lock() {
+    let scene = Scene::start("--ttl 3s --grace 1h", TIDY);
+    scene.link.hold();
+    eventually_blocking("the job has cleaned up", || scene.count("tidy") >= 40);
+    assert!(scene.server.exists("job"));
+    let stderr = scene.assert_lost();
+    assert!(stderr.contains("not renewed in time"), "{stderr}");
+    assert!(stderr.contains("no answer in time"), "{stderr}");
+}
+
+#[test]
+fn p13_with_default_options_a_job_survives_a_cut_of_five_and_a_half_seconds() {
+    let scene = Scene::start("", "");
+    // The worst moment is just before a renewal.
+    eventually_blocking("a renewal is almost due", || scene.millis_left() < 12_000);
+    scene.link.hold();
+    thread::sleep(Duration::from_millis(5500));
+    scene.link.pass();
+    eventually_blocking("the lease is renewed", || scene.millis_left() > 12_000);
+    scene.running.signal(Signal::TERM);
+    assert_eq!(scene.running.end().signal, Some(Signal::TERM.as_raw()));
+}
+
+#[test]
+fn a_job_that_waited_for_its_lock_gets_the_whole_lease_before_it_starts() {
+    let server = Server::start();
+    let mut first = Running::start(with_lock(&server, "job -c").arg("echo started; read line"));
+    first.line();
+    let mut second = Running::start(with_lock(&server, "job -c").arg("echo started; read line"));
+    eventually_waiting(&server, "job", 1);
+    first.write("\n");
+    second.line();
+    assert!(ask::<i64>(&server, "PTTL job") > 5000);
+    second.write("\n");
+    assert_eq!([first.end().code, second.end().code], [Some(0); 2]);
 }
 
 #[test]
@@ -154,7 +220,7 @@ fn p1_without_a_grace_period_a_job_takes_no_step_after_an_outage() {
 
 #[test]
 fn p1_heartbeats_that_are_read_after_the_lease_has_ended_do_not_resume_the_job() {
-    let scene = Scene::start("--ttl 6s", "");
+    let scene = Scene::start("--ttl 6s --grace 100ms", "");
     scene.running.signal(Signal::STOP);
     scene.until_suspended();
     // Give the watcher the time to report the suspension.
@@ -218,7 +284,9 @@ fn p1_the_command_is_not_started_if_the_lease_has_already_ended() {
     // with_lock up at that point. The command ignores `SIGTERM` from its very start.
     let (stderr, theirs) = UnixStream::pair().unwrap();
     stderr.set_read_timeout(Some(DEADLINE)).unwrap();
-    let line = format!("{STUBBORN}; exec {PROGRAM} --verbose --ttl 3s job -c 'echo step >>log'");
+    let line = format!(
+        "{STUBBORN}; exec {PROGRAM} --verbose --ttl 3s --grace 10ms job -c 'echo step >>log'"
+    );
     let mut run = shell(&server, &line)
         .stderr(OwnedFd::from(theirs.try_clone().unwrap()))
         .spawn()
@@ -272,17 +340,17 @@ fn a_job_can_clean_up_after_each_kind_of_loss() {
             scene.next_holder();
             scene.running.signal(Signal::CONT);
         },
-        // The lease ends while the job is already cleaning up.
+        // The time to work ends while the job is already cleaning up.
         |scene| {
             scene.link.hold();
-            eventually_blocking("the lease has almost ended", || scene.millis_left() < 900);
+            eventually_blocking("--ttl has almost elapsed", || scene.millis_left() < 8900);
             scene.running.signal(Signal::TERM);
         },
     ];
     thread::scope(|scope| {
         for lose in losses {
             scope.spawn(move || {
-                let scene = Scene::start("--ttl 3s --grace 1h", TIDY);
+                let scene = Scene::start("--ttl 3s --grace 8s", TIDY);
                 lose(&scene);
                 eventually_blocking("the job has cleaned up", || scene.count("tidy") >= 40);
                 let stderr = scene.assert_lost();

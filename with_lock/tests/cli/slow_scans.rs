@@ -193,7 +193,7 @@ fn a_short_delay_in_the_scan_for_sigterm_does_not_suspend_the_job() {
 
 #[test]
 fn a_resumed_job_is_not_suspended_again() {
-    let scene = Scene::start("--ttl 3s --grace 1h");
+    let scene = Scene::start("--ttl 3s --grace 8s");
     scene.lose_while_suspended();
     // The loss and the watcher's report each lead to a scan and a `SIGCONT`.
     eventually_blocking("the job is resumed", || !scene.is_suspended());

@@ -191,7 +191,7 @@ fn p1_a_job_can_clean_up_when_with_lock_is_killed() {
 fn p1_a_job_that_ignores_signals_is_killed_within_the_lease_after_a_group_kill() {
     for_each_shape(|scene| {
         scene.make_stubborn();
-        let first = scene.first("--ttl 6s --grace 1h");
+        let first = scene.first("--ttl 2s --grace 6s");
         let second = scene.second();
         kill_process_group(first.pid(), Signal::KILL).unwrap();
         scene.last_write_before(second);

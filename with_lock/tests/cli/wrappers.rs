@@ -228,7 +228,7 @@ fn suspend_and_continue(wrapper: &str) {
 }
 
 fn lose_while_suspended(wrapper: &str) {
-    let scene = Scene::start("--ttl 4s --grace 1h", wrapper);
+    let scene = Scene::start("--ttl 3s --grace 7s", wrapper);
     scene.suspend(Signal::STOP);
     eventually_blocking("the key expires", || !scene.server.exists("job"));
     scene.signal("with_lock.pid", Signal::CONT);

@@ -1,0 +1,41 @@
+//! Divides the lease into a time to work and a time to clean up.
+//!
+//! The job must be gone before the lock is free. The lease therefore lasts for `--ttl` plus
+//! `--grace`, and if it is not renewed, the job is terminated when only `--grace` is left.
+
+use std::time::Duration;
+
+use redlease::LockGuard;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Lease {
+    pub(crate) ttl: Duration,
+    /// How long the job can clean up if the lease is not renewed.
+    pub(crate) grace: Duration,
+}
+
+impl Lease {
+    /// A restart grace of zero is turned off, and any other limits the length of a lease.
+    pub(crate) fn new(ttl: Duration, grace: Duration, restart_grace: Option<Duration>) -> Self {
+        let grace = match restart_grace {
+            None | Some(Duration::ZERO) => grace,
+            Some(longest) => grace.min(longest.saturating_sub(ttl)),
+        };
+        Self { ttl, grace }
+    }
+
+    pub(crate) fn length(self) -> Duration {
+        self.ttl.saturating_add(self.grace)
+    }
+
+    /// Returns how much of a guard's remaining time is kept for cleaning up. The library's safety
+    /// margin takes 1 % of the whole lease, which a short `--ttl` could not make up for.
+    pub(crate) fn reserve(self) -> Duration {
+        self.grace - self.grace / 100
+    }
+
+    /// Returns how much longer the job may work unless the lease is renewed.
+    pub(crate) fn time_to_work(self, guard: &LockGuard) -> Duration {
+        guard.remaining().saturating_sub(self.reserve())
+    }
+}
