@@ -11,7 +11,7 @@ use clap::{Command, CommandFactory, Parser};
 use crate::command_line::manual::Manual;
 use crate::command_line::{duration, stray_characters, usage};
 use crate::connecting::redis_options::RedisOptions;
-use crate::exit::{Failure, print_diagnostic};
+use crate::exit::{Failure, USAGE, print_diagnostic};
 use crate::output::name::quoted;
 use crate::output::warnings::Warnings;
 
@@ -292,8 +292,8 @@ impl Task {
     ///
     /// A lock may have the same name as a subcommand. `status` and `release` are only subcommands
     /// if they come first and the line has no `--`, so `with_lock status -- COMMAND` runs a command
-    /// under a lock named `status`. The same rule applies to `list`, which is also treated as a key
-    /// in `with_lock list -c LINE`.
+    /// under a lock named `status`, unless that is ambiguous. The same rule applies to `list`, which
+    /// is also treated as a key in `with_lock list -c LINE`.
     pub(crate) fn parse(mut words: Vec<OsString>) -> Result<Self, Failure> {
         let runs = words.iter().any(|word| word == "--");
         let given = words.clone();
@@ -315,6 +315,9 @@ impl Task {
             }
             _ => Run::try_parse_from(words).map(|run| Self::Run(Box::new(run))),
         };
+        if let Ok(Self::Run(run)) = &parsed {
+            run.check_key(&given)?;
+        }
         parsed.or_else(|error| match error.kind() {
             ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Ok(Self::Print(error)),
             _ => Err(usage::failure(error, &given)),
@@ -375,6 +378,27 @@ impl Run {
         }
     }
 
+    /// Refuses a key that is probably a mistake. `words` is the whole command line.
+    fn check_key(&self, words: &[OsString]) -> Result<(), Failure> {
+        // `status -- "$KEY"` is how other programs are given an arbitrary name. Never run it.
+        if let Some(word @ ("status" | "list")) = self.key.word()
+            && let Some(form) = usage::safe_form(word)
+            && let Some(dashes) = words.iter().position(|word| word == "--")
+            && let others = words
+                .iter()
+                .take(dashes)
+                .chain(words.iter().skip(dashes + 2))
+            && Status::try_parse_from(others).is_ok()
+        {
+            let message = format!(
+                "do not use -- with a subcommand: write {form}. To run a command under a lock \
+                 named {word:?}, write --key={word}"
+            );
+            return Err(Failure::new(USAGE, message));
+        }
+        Ok(())
+    }
+
     /// Returns the program to run, followed by its arguments.
     pub(crate) fn words(&self) -> Vec<OsString> {
         match &self.line {
@@ -396,7 +420,6 @@ fn parse_limit(text: &str) -> Result<Duration, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::USAGE;
 
     fn parse(line: &str) -> Result<Task, Failure> {
         Task::parse(line.split(' ').map(OsString::from).collect())
@@ -405,7 +428,9 @@ mod tests {
     #[test]
     fn a_key_may_have_the_name_of_a_subcommand() {
         for (line, key) in [
-            ("with_lock status -- true", "status"),
+            ("with_lock --key=status -- true", "status"),
+            ("with_lock -n status -- true", "status"),
+            ("with_lock status -- echo up", "status"),
             ("with_lock release -- true", "release"),
             ("with_lock -c true status", "status"),
             ("with_lock invoice:42 -- status", "invoice:42"),

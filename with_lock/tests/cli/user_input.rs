@@ -342,3 +342,26 @@ fn a_secret_in_the_wrong_place_is_not_shown() {
         }
     }
 }
+
+#[test]
+fn a_key_after_dashes_is_never_executed_by_status_or_list() {
+    let server = Server::start();
+    let script = server.folder().join("key");
+    write_script(&script, "#!/bin/sh\necho executed\n");
+    for line in [
+        "status -- KEY",
+        "list -- KEY",
+        "status -v -- KEY",
+        "-v status -- KEY",
+        "status -- KEY --json",
+    ] {
+        let line = line.replace("KEY", script.to_str().unwrap());
+        let end = end_of(&mut with_lock(&server, &line));
+        assert_eq!(end.stdout, "", "{line}");
+        check(&end, 64, "do not use -- with a subcommand");
+    }
+    for key in ["release", "--key=status"] {
+        let end = end_of(with_lock(&server, key).arg("--").arg(&script));
+        assert_eq!((end.code, &*end.stdout), (Some(0), "executed\n"), "{key}");
+    }
+}
