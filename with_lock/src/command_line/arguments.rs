@@ -396,6 +396,14 @@ impl Run {
             );
             return Err(Failure::new(USAGE, message));
         }
+        if let Some(flaw) = stray_characters::describe_key_flaw(&self.key) {
+            let message = format!(
+                "the key {:?} {flaw}, perhaps from an env file, so it would not exclude runs that \
+                 use the plain name",
+                self.key
+            );
+            return Err(Failure::new(USAGE, message));
+        }
         Ok(())
     }
 

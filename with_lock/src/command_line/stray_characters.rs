@@ -19,6 +19,18 @@ pub(crate) fn describe_flaw(text: &str) -> Option<&'static str> {
     }
 }
 
+/// Describes the stray characters that an env file can add to a key.
+pub(crate) fn describe_key_flaw(key: &str) -> Option<&'static str> {
+    if key.contains('\r') {
+        Some("has a carriage return")
+    } else if key.trim() != key {
+        Some("has whitespace around it")
+    } else {
+        // An env file does not put a line feed in the middle of a value.
+        describe_flaw(&key.replace('\n', ""))
+    }
+}
+
 /// Returns whether `key` contains a control character or a byte order mark.
 pub(crate) fn has_invisible(key: &str) -> bool {
     key.contains(char::is_control) || key.contains(BYTE_ORDER_MARK)

@@ -365,3 +365,33 @@ fn a_key_after_dashes_is_never_executed_by_status_or_list() {
         assert_eq!((end.code, &*end.stdout), (Some(0), "executed\n"), "{key}");
     }
 }
+
+#[test]
+fn p1_a_run_refuses_a_key_that_an_env_file_has_damaged() {
+    let server = Server::start();
+    for (key, flaw) in [
+        ("job\r", "has a carriage return"),
+        ("job\r:42", "has a carriage return"),
+        ("\u{feff}job", "has a byte order mark"),
+        ("\"job\"", "has quotes around it"),
+        ("'job'", "has quotes around it"),
+        (" job", "has whitespace around it"),
+        ("job\t", "has whitespace around it"),
+        ("job\n", "has whitespace around it"),
+    ] {
+        let option = format!("--key={key}");
+        for word in [key, &option] {
+            let end = end_of(with_lock(&server, "-n").args([word, "--", "echo", "ran"]));
+            assert_eq!(end.stdout, "", "{key:?}");
+            check(&end, 64, flaw);
+        }
+        for subcommand in ["status", "release --force"] {
+            let end = end_of(with_lock(&server, subcommand).arg(&option));
+            assert_eq!(end.code, Some(0), "{end:?}");
+        }
+    }
+    for key in ["nightly job", "o'brien", "say \"when\""] {
+        let end = end_of(with_lock(&server, "-n").args([key, "--", "true"]));
+        assert_eq!(end.code, Some(0), "{end:?}");
+    }
+}
