@@ -28,7 +28,7 @@ async fn worker(lock: Lock, stop: CancellationToken) -> Result<(), Error> {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let url = std::env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
+    let url = std::env::var("REDIS_URL").map_err(|_| "REDIS_URL is not set")?;
     let locker = Locker::connect(url).await?;
     let stop = CancellationToken::new();
     let on_signal = stop.clone();

@@ -452,3 +452,20 @@ fn the_cargo_add_line_lists_the_crates_that_a_program_uses() {
         assert_eq!(added, used, "{}", path.display());
     }
 }
+
+#[test]
+fn no_recipe_falls_back_to_a_server_on_its_own_host() {
+    for path in [
+        env!("CARGO_BIN_EXE_axum_service"),
+        env!("CARGO_BIN_EXE_cron_on_many_hosts"),
+        env!("CARGO_BIN_EXE_fenced_sqlite"),
+        env!("CARGO_BIN_EXE_leader"),
+        env!("CARGO_BIN_EXE_long_job"),
+        env!("CARGO_BIN_EXE_worker_threads"),
+    ] {
+        let output = Command::new(path).env_remove("REDIS_URL").output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success(), "{path}");
+        assert!(stderr.contains("set REDIS_URL"), "{path}: {stderr}");
+    }
+}

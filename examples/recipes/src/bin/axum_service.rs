@@ -6,7 +6,7 @@
 //! cargo run -- 127.0.0.1:3000  # serve requests: curl -X POST '127.0.0.1:3000/charge/7?wait=10'
 //! ```
 //!
-//! Uses the Redis server in `REDIS_URL`, or `redis://127.0.0.1/`. Unix only.
+//! Uses the Redis server in `REDIS_URL`. Unix only.
 
 use std::collections::HashSet;
 use std::env;
@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use axum::Router;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
@@ -146,7 +146,7 @@ async fn serve(
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
+    let url = env::var("REDIS_URL").context("set REDIS_URL to the Redis that all hosts share")?;
     // The service starts even if Redis is down. Requests then fail after three seconds.
     let builder = Locker::builder().outage_limit(Duration::from_secs(3));
     let locker = builder.connect_lazily(&url)?;

@@ -7,7 +7,7 @@
 //!
 //! The demo starts four processes whose clocks are up to 150 ms apart. They schedule a job every
 //! second, and the demo checks that each run happens exactly once. Uses the Redis server in
-//! `REDIS_URL`, or `redis://127.0.0.1/`.
+//! `REDIS_URL`.
 
 use std::env;
 use std::process::Stdio;
@@ -71,7 +71,7 @@ async fn report(time: u64) -> Result<()> {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
+    let url = env::var("REDIS_URL").context("set REDIS_URL to the Redis that all hosts share")?;
     let arguments = env::args().skip(1).map(|argument| argument.parse());
     let arguments: Vec<u64> = arguments.collect::<Result<_, _>>()?;
     let [first, last, ahead] = arguments[..] else {

@@ -7,7 +7,7 @@
 //!
 //! A child process acquires the lock and is paused just before it writes. Once its lease expires,
 //! the parent acquires the lock and writes. The child then resumes and tries to write with its
-//! stale fencing token. Uses the Redis server in `REDIS_URL`, or `redis://127.0.0.1/`. Unix only.
+//! stale fencing token. Uses the Redis server in `REDIS_URL`. Unix only.
 
 use std::env;
 use std::io::{BufRead, BufReader, stdin};
@@ -38,7 +38,7 @@ fn set_state(database: &Connection, id: i64, state: &str, fencing_token: u64) ->
 }
 
 fn main() -> Result<()> {
-    let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
+    let url = env::var("REDIS_URL").context("set REDIS_URL to the Redis that all hosts share")?;
     let locker = Locker::connect(url)?;
     let lock = locker.mutex("lock:recipes:invoice:42").ttl(TTL);
     match env::args_os().nth(1) {

@@ -8,7 +8,7 @@
 //!
 //! The demo starts three processes, shuts down the first leader, kills the second, and prints how
 //! long it takes each time until every process knows the new leader. Uses the Redis server in
-//! `REDIS_URL`, or `redis://127.0.0.1/`. Unix only.
+//! `REDIS_URL`. Unix only.
 
 use std::collections::HashMap;
 use std::env;
@@ -43,10 +43,10 @@ struct App {
 
 #[tokio::main]
 async fn main() -> Result<()> {
+    let url = env::var("REDIS_URL").context("set REDIS_URL to the Redis that all hosts share")?;
     if env::args().nth(1).is_none() {
         return demonstrate().await;
     }
-    let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
     // Clients are redirected to this address, so in production, use one that they can reach.
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("{}", listener.local_addr()?);

@@ -7,7 +7,7 @@
 //!
 //! The job runs for three seconds. If you press Ctrl-C, it finishes the current row and releases
 //! the lock. If you delete the lock with `redis-cli DEL lock:recipes:import`, it stops with an
-//! error. Uses the Redis server in `REDIS_URL`, or `redis://127.0.0.1/`.
+//! error. Uses the Redis server in `REDIS_URL`.
 
 use std::env;
 use std::pin::pin;
@@ -25,7 +25,7 @@ const ROWS: u32 = 150;
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
+    let url = env::var("REDIS_URL").context("set REDIS_URL to the Redis that all hosts share")?;
     // If Redis is down, the job retries for up to ten seconds.
     let locker = Locker::builder().connect_lazily(url)?;
     let stop = CancellationToken::new();

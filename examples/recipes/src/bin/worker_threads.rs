@@ -6,13 +6,13 @@
 //! ```
 //!
 //! The demo starts two processes whose threads count bookings in four files, and checks that no
-//! update is lost. Uses the Redis server in `REDIS_URL`, or `redis://127.0.0.1/`.
+//! update is lost. Uses the Redis server in `REDIS_URL`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use rayon::prelude::*;
 use redlease::blocking::Locker;
 
@@ -22,7 +22,7 @@ const PROCESSES: u64 = 2;
 const BOOKINGS: u64 = 400;
 
 fn main() -> Result<()> {
-    let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
+    let url = env::var("REDIS_URL").context("set REDIS_URL to the Redis that all hosts share")?;
     match env::args_os().nth(1) {
         Some(folder) => book_all(&url, Path::new(&folder)),
         None => demonstrate(&url),
