@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlease::{Builder, Credentials, Error, Locker};
-use testkit::{DEADLINE, MASTER, SentinelOptions, Sentinels, Server, Servers, eventually};
+use testkit::{DEADLINE, MASTER, SentinelOptions, Sentinels, Server, Servers, bare, eventually};
 
 use crate::common::settings::*;
 use crate::common::stores::without_failovers;
@@ -54,7 +54,7 @@ async fn assert_settings_apply(
 #[tokio::test]
 async fn the_settings_apply_to_one_server() {
     let servers = [Server::start()];
-    let url = servers[0].url();
+    let url = bare(servers[0].url());
     assert_settings_apply(&servers, async |builder| builder.connect(&url).await).await;
 }
 
@@ -69,7 +69,7 @@ async fn the_settings_apply_to_a_client() {
 #[tokio::test]
 async fn the_settings_apply_to_a_quorum() {
     let servers = Servers::start(3);
-    let urls = servers.urls();
+    let urls: Vec<_> = servers.urls().iter().map(bare).collect();
     assert_settings_apply(&servers.0, async |builder| builder.quorum(&urls).await).await;
 }
 
@@ -77,7 +77,7 @@ async fn the_settings_apply_to_a_quorum() {
 async fn the_settings_apply_to_a_cluster() {
     let nodes = [Server::with(&["--cluster-enabled", "yes"])];
     nodes[0].own_all_slots();
-    let urls = [nodes[0].url()];
+    let urls = [bare(nodes[0].url())];
     assert_settings_apply(&nodes, async |builder| builder.cluster(&urls).await).await;
 }
 
@@ -88,6 +88,7 @@ async fn the_settings_apply_to_the_master_behind_sentinels() {
         sentinels: 1,
         ..without_failovers()
     });
-    let connect = async |builder: Builder| builder.sentinel(set.urls(), MASTER).await;
+    let urls = [bare(set.sentinels[0].url())];
+    let connect = async |builder: Builder| builder.sentinel(&urls, MASTER).await;
     assert_settings_apply(&set.servers[..1], connect).await;
 }

@@ -115,6 +115,7 @@ mod system_certificates {
 }
 
 fn deployment_url(kind: &str, urls: &[String]) -> String {
+    let urls: Vec<_> = urls.iter().map(testkit::bare).collect();
     let hosts = urls.iter().map(|url| url.trim_start_matches("redis://"));
     let hosts: Vec<_> = hosts.map(|host| host.trim_end_matches('/')).collect();
     format!("redis+{kind}://{}", hosts.join(","))

@@ -27,7 +27,8 @@ fn resolving_a_host_name_without_a_thread_is_an_error() {
 #[test]
 fn resolving_a_sentinel_without_a_thread_is_an_error() {
     let sentinels = Sentinels::start();
-    let url = sentinels.urls()[0].replace("redis://127.0.0.1", "redis+sentinel://localhost");
+    let url = testkit::bare(&sentinels.urls()[0])
+        .replace("redis://127.0.0.1", "redis+sentinel://localhost");
     run_child(&format!("{}/mymaster", url.trim_end_matches('/')), "");
 }
 

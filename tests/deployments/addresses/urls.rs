@@ -185,7 +185,7 @@ fn invalid_deployment_urls_are_rejected_with_an_explanation() {
 #[tokio::test]
 async fn a_wrong_scheme_is_refused_and_the_error_suggests_the_right_one() {
     let set = one_sentinel();
-    let sentinel = set.sentinels[0].url();
+    let sentinel = testkit::bare(set.sentinels[0].url());
     for rest in ["", "1", "1?protocol=resp2"] {
         let told = refusal(&format!("{sentinel}{rest}")).await;
         assert!(told.contains("redis+sentinel://"), "{rest}: {told}");

@@ -321,7 +321,7 @@ async fn a_hung_master_fails_over_after_idle_connections_to_the_others_closed() 
 #[tokio::test]
 async fn p13_a_redirected_request_is_retried_if_the_new_master_has_closed_its_connection() {
     let cluster = without_replicas();
-    for (query, slot) in ["", "?protocol=resp2"].into_iter().zip(cluster.slots_of(0)) {
+    for (query, slot) in ["", "&protocol=resp2"].into_iter().zip(cluster.slots_of(0)) {
         let urls = cluster.urls().into_iter().map(|url| url + query);
         let locker = Locker::cluster(urls).await.unwrap();
         for master in [0, 1] {

@@ -99,7 +99,7 @@ async fn p11_a_silent_server_does_not_stall_handovers() {
 
 #[tokio::test]
 async fn p11_a_silent_server_does_not_stall_handovers_without_pushes() {
-    assert_no_handover_waits_for_a_silent_server("?protocol=resp2").await;
+    assert_no_handover_waits_for_a_silent_server("&protocol=resp2").await;
 }
 
 /// The server that lost the key also keeps the queue, so each waiter takes the free key in turn.

@@ -26,7 +26,7 @@ fn assert_refused<T: Debug>(outcome: Result<T, Error>, missing: &str) {
 
 #[test]
 fn a_grace_out_of_range_is_invalid() {
-    for grace in [Duration::ZERO, 366 * DAY, Duration::MAX] {
+    for grace in [Duration::from_millis(9), 366 * DAY, Duration::MAX] {
         assert_invalid(Locker::builder().restart_grace(grace).in_memory());
     }
 }
@@ -55,7 +55,7 @@ async fn the_in_memory_store_has_no_grace_period() {
 #[tokio::test]
 async fn the_grace_period_needs_the_documented_permissions() {
     let server = Server::start();
-    let url = url_of_ann(&server);
+    let url = testkit::bare(url_of_ann(&server));
     let rights = rule("One server");
     set_acl_rule(&server, &rights, "+info");
     Locker::connect(&url).await.unwrap();

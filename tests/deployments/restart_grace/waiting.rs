@@ -30,7 +30,10 @@ async fn p15_waiters_send_no_requests_and_fail_when_the_locker_closes() {
     let server = Server::start();
     let builder = with_grace(DAY).outage_limit(SHORT / 2);
     server.add_user("ann", &["~*", "&*", "+@all"]);
-    let locker = builder.connect(url_of_ann(&server)).await.unwrap();
+    let locker = builder
+        .connect(testkit::bare(url_of_ann(&server)))
+        .await
+        .unwrap();
     // The server's statistics would also count a client in another test process that knew an
     // earlier server on this port. Its log of denied commands only shows this locker.
     server.set_user("ann", &["-eval", "-evalsha", "-ping"]);

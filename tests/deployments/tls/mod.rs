@@ -224,7 +224,7 @@ async fn a_plain_url_for_a_tls_server_is_refused_with_a_hint() {
         let server = server!(tls);
         let url = server.tls_url().replace("rediss://", "redis://");
         let with_password = url.replace("redis://", "redis://:pw@");
-        for url in [&url, &format!("{url}?protocol=resp2"), &with_password] {
+        for url in [&url, &format!("{url}&protocol=resp2"), &with_password] {
             assert_refused(lenient_builder(), url, "rediss:// rather than redis://?").await;
         }
     }
@@ -236,7 +236,7 @@ async fn a_tls_url_for_a_plain_server_is_refused_with_a_hint() {
     let authority = Authority::new();
     for server in [Server::start(), Server::with(&["--requirepass", "pw"])] {
         let url = server.url().replace("redis://", "rediss://");
-        for url in [&url, &format!("{url}?protocol=resp2")] {
+        for url in [&url, &format!("{url}&protocol=resp2")] {
             let why = "redis:// rather than rediss://?";
             assert_refused(trusting(&authority), url, why).await;
         }

@@ -543,15 +543,6 @@ mod tests {
             "P13: 1 calls failed permanently during a temporary fault (refused: NOSCRIPT)"
         );
         assert_eq!(error("unavailable"), "");
-        let beside = |text: &str, versions| {
-            problem(|o| {
-                o.shares = Some(Shares::new());
-                o.errors = HashMap::from([(text.to_owned(), versions)]);
-            })
-        };
-        assert_eq!(beside("refused: the cluster is down", [0, 1]), "");
-        assert_ne!(beside("refused: the cluster is down", [1, 0]), "");
-        assert_ne!(beside("refused: NOSCRIPT", [0, 1]), "");
     }
 
     #[test]

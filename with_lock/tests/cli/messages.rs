@@ -93,7 +93,7 @@ fn valid_whitespace_is_accepted_and_is_not_blamed_for_other_errors() {
     let url = format!("redis://:two words@127.0.0.1:{}/", server.port);
     let with_url = |line| end_of(with_lock(server, line).args(["--url", &url]));
     assert_eq!(with_url("job -c true").code, Some(0));
-    let end = with_url("--restart-grace 0 job -c true");
+    let end = with_url("--restart-grace 1ms job -c true");
     check(&end, 64, "--restart-grace must");
     assert!(!end.stderr.contains("whitespace"), "{end:?}");
     let encoded = url.replace(' ', "%20");
@@ -130,7 +130,8 @@ fn warnings_mention_options_rather_than_builder_methods() {
     // The other two servers are in their grace period, so the run keeps waiting.
     let line = format!("exec {PROGRAM} -v --quorum --restart-grace 1h job -- true 2>&1");
     let mut command = shell(&servers.0[0], &line);
-    let mut running = Running::start(command.env("REDIS_URL", servers.urls().join(" ")));
+    let mut running =
+        Running::start(command.env("REDIS_URL", testkit::bare(servers.urls().join(" "))));
     let lines = std::iter::repeat_with(|| running.line());
     let warning = lines
         .take_while(|line| !line.is_empty())
@@ -204,15 +205,15 @@ fn a_flaw_in_the_password_is_reported_with_kvrocks_wording_too() {
 fn messages_abbreviate_a_long_name_in_the_same_way_as_the_library() {
     let server = Server::start();
     // The tab causes a warning, and the locks make both cuts fall inside a character.
-    for name in ["x".repeat(1024), format!("\t{}x", "🔒".repeat(5000))] {
+    for name in ["x".repeat(1024), format!("x\t{}x", "🔒".repeat(5000))] {
         let with = |line: &str| {
             let (options, command) = line.split_once(" KEY").unwrap();
             let mut run = with_lock(&server, options);
             end_of(run.arg(&name).args(command.split_whitespace()))
         };
-        let invalid = with("--ttl 1ms KEY -- true").stderr;
+        let invalid = with("--hold-at-least 99999d KEY -- true").stderr;
         let (_, message) = invalid.split_once("with_lock: lock ").unwrap();
-        let (quoted, _) = message.split_once(": --ttl").unwrap();
+        let (quoted, _) = message.split_once(": --hold-at-least").unwrap();
         assert_eq!(quoted.contains(&name), name.len() <= 1024);
 
         let mut ends = vec![
