@@ -312,11 +312,11 @@ impl Run {
         if let Err(lost) = guard.ensure_held() {
             return with_causes(&lost.into());
         }
-        let message = format!("lock {:?}: the lease was not renewed in time", self.key);
+        let problem = "the lease was not renewed in time";
         // Whatever kept the renewals from working is likely to fail the release too.
         match guard.unlock().await {
-            Ok(()) => message,
-            Err(error) => join_sentences(&message, &with_causes(&error)),
+            Ok(()) => format!("lock {:?}: {problem}", self.key),
+            Err(error) => join_sentences(&with_causes(&error), problem),
         }
     }
 

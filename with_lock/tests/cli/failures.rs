@@ -205,5 +205,5 @@ fn an_outage_during_the_release_preserves_the_exit_status() {
     let mut running = Running::start(&mut command);
     assert_eq!(running.line(), "in");
     server.kill();
-    check(&running.end(), 3, "expires within 10s");
+    check(&running.end(), 3, "expires within 15s");
 }

@@ -7,6 +7,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
 
@@ -167,7 +168,7 @@ fn p1_a_job_that_is_cut_off_cleans_up_while_it_has_the_lock() {
     assert!(scene.server.exists("job"));
     let stderr = scene.assert_lost();
     assert!(stderr.contains("not renewed in time"), "{stderr}");
-    assert!(stderr.contains("no answer in time"), "{stderr}");
+    assert!(stderr.contains("is unavailable"), "{stderr}");
 }
 
 #[test]
@@ -186,9 +187,13 @@ fn p13_with_default_options_a_job_survives_a_cut_of_five_and_a_half_seconds() {
 #[test]
 fn a_job_that_waited_for_its_lock_gets_the_whole_lease_before_it_starts() {
     let server = Server::start();
-    let mut first = Running::start(with_lock(&server, "job -c").arg("echo started; read line"));
+    let start = || {
+        let mut command = with_lock(&server, "job -c");
+        Running::start(command.arg("echo started; read line").stdin(Stdio::piped()))
+    };
+    let mut first = start();
     first.line();
-    let mut second = Running::start(with_lock(&server, "job -c").arg("echo started; read line"));
+    let mut second = start();
     eventually_waiting(&server, "job", 1);
     first.write("\n");
     second.line();

@@ -236,6 +236,9 @@ fn messages_abbreviate_a_long_name_in_the_same_way_as_the_library() {
         }
         let _: () = server.command(&["DEL", &name]);
         let status = with("status --json KEY").stdout;
-        assert!(status.contains(name.trim()), "stdout should keep the name");
+        assert!(
+            status.contains(name.trim_start_matches("x\t")),
+            "stdout should keep the name"
+        );
     }
 }

@@ -56,7 +56,7 @@ fn the_status_names_the_holder_and_the_waiters_with_their_ages() {
         queued["age_ms"].is_u64() && told["age_ms"].is_u64(),
         "{json}"
     );
-    assert!((1..=10_000).contains(&told["ttl_ms"].as_u64().unwrap()));
+    assert!((1..=15_000).contains(&told["ttl_ms"].as_u64().unwrap()));
 
     assert_eq!((holder.end().code, waiter.end().code), (Some(0), Some(0)));
 }

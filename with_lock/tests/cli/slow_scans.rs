@@ -205,17 +205,10 @@ fn a_resumed_job_is_not_suspended_again() {
 }
 
 #[test]
-fn a_job_is_not_suspended_in_its_grace_period_if_the_lease_ends_during_a_scan() {
+fn a_job_is_not_suspended_in_its_grace_period_after_an_outage() {
     let scene = Scene::start("--ttl 3s --grace 1h");
     scene.server.freeze();
-    eventually_blocking("the grace period starts", || {
-        scene.count("log", "continued") > 0
-    });
-    // The watcher suspends the job at the end of its first scan.
-    eventually_blocking("the watcher is well into its second scan", || {
-        assert!(!scene.is_suspended(), "the job must not be suspended");
-        scene.count("delays", "watcher") > CROWD + CROWD / 2
-    });
+    scene.assert_runs_through("continued");
     scene.server.thaw();
     assert_eq!(scene.finish(), Some(74));
 }
@@ -253,8 +246,8 @@ fn a_job_whose_command_has_died_can_clean_up_if_its_grace_period_is_shorter_than
 }
 
 #[test]
-fn p1_a_job_gets_no_grace_period_if_with_lock_is_stopped_before_it_sends_sigterm() {
-    let mut scene = Scene::without_crowd("--ttl 6s --grace 1h", JOB);
+fn p1_a_job_is_suspended_in_time_if_with_lock_is_stopped_before_it_sends_sigterm() {
+    let mut scene = Scene::without_crowd("--ttl 6s --grace 300ms", JOB);
     scene.slow_down(&scene.job);
     scene.server.freeze();
     // The scan for `SIGTERM` skips the processes that this one finds outside the job.
@@ -266,7 +259,7 @@ fn p1_a_job_gets_no_grace_period_if_with_lock_is_stopped_before_it_sends_sigterm
         scene.count("delays", "with_lock") > 3
     });
     scene.running.signal(Signal::STOP);
-    // A heartbeat of the grace period would be good for 1.8 s, or 90 steps.
+    // An ordinary heartbeat would be good for 1.8 s, or 90 steps.
     let steps = scene.steps_until_suspended();
     assert_eq!(scene.count("log", "signalled"), 0);
     assert!(

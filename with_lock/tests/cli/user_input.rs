@@ -240,12 +240,15 @@ fn stray_characters_in_a_url_are_diagnosed() {
 #[test]
 fn a_key_with_a_control_character_is_warned_about() {
     let server = Server::start();
-    for words in [&["job\r", "--", "true"][..], &["status", "job\r"]] {
+    for (words, key) in [
+        (&["job\x07", "--", "true"][..], "job\\u{7}"),
+        (&["status", "job\r"], "job\\r"),
+    ] {
         let end = end_of(with_lock(&server, "").args(words));
         check(
             &end,
             0,
-            "warning: the key \"job\\r\" has a control character",
+            &format!("warning: the key \"{key}\" has a control character"),
         );
     }
 }

@@ -183,11 +183,11 @@ fn renew_late(wrapper: &str) {
     for _ in 0..5 {
         let scene = Scene::start("--ttl 8s", wrapper);
         scene.link.hold();
-        // The lease ends 82 ms before the key expires.
-        eventually_blocking("the lease has almost ended", || scene.millis_left() < 240);
+        // The job would be terminated 5,082 ms before the key expires.
+        eventually_blocking("--ttl has almost elapsed", || scene.millis_left() < 5240);
         scene.link.pass();
-        eventually_blocking("the key is renewed or expires", || {
-            !(0..240).contains(&scene.millis_left())
+        eventually_blocking("the key is renewed, or it is too late", || {
+            !(5000..5240).contains(&scene.millis_left())
         });
         // Let the old deadline pass.
         thread::sleep(Duration::from_millis(240));
@@ -324,7 +324,7 @@ fn a_busy_parent_that_the_user_stops_after_a_resumption_stays_stopped() {
 #[test]
 fn background_processes_resume_if_the_command_has_exited_in_the_meantime() {
     let command = "sh -c './worker >/dev/null 2>&1 & read line'";
-    let mut scene = Scene::start("--ttl 12s", command);
+    let mut scene = Scene::start("--ttl 12s --grace 100ms", command);
     scene.signal("with_lock.pid", Signal::STOP);
     scene.until_stopped("with_lock.pid");
     scene.running.write("\n");
