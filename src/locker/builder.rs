@@ -158,7 +158,7 @@ impl Builder {
     /// timeout for acquiring a lock is capped at a quarter of its TTL.
     ///
     /// If you raise the timeout because of a slow link to a Sentinel deployment,
-    /// [also wait for replicas](crate::guide::failures#the-old-master-keeps-renewing).
+    /// [also wait for replicas](crate::guide::failures#a-failover-on-a-slow-link).
     ///
     /// Opening a connection is allowed 5 seconds even if this timeout is shorter. A command also
     /// gets extra time after the process has been paused, and up to 5 seconds more while it is
@@ -295,7 +295,7 @@ impl Builder {
     ///
     /// By default, a locker waits for one replica if its master has one, and continues without it
     /// while it can verify that the server is still the master. That prevents a second holder in
-    /// [most failovers](crate::guide::production#waiting-for-replicas), but is no guarantee.
+    /// [most failovers](crate::guide::production#what-the-defaults-do), but is no guarantee.
     ///
     /// With a `count` above zero, a lock is only considered acquired or renewed once that many
     /// replicas have confirmed the write through `WAIT`. Zero never waits for a replica. The setting
@@ -381,7 +381,7 @@ impl Builder {
     ///
     /// This grace period prevents a restart that loses data from giving a lock to two holders (see
     /// [promise P15](crate::guide::promises)). Without this setting, a locker only [waits for 2
-    /// seconds](crate::guide::production#the-restart-grace-period), which is enough for holders that
+    /// seconds](crate::guide::production#what-the-defaults-do), which is enough for holders that
     /// can reach the server to notice their loss. [`Duration::ZERO`] turns that off too, which is
     /// useful [in tests](crate::guide::testing#with-a-real-redis). The rest of this page is about other values.
     ///

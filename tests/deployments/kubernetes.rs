@@ -1,4 +1,8 @@
 //! Runs the `preStop` hook of `docs/kubernetes.md` exactly as it is printed.
+//!
+//! The page's other advice for the two charts comes from rendering them with Helm, and running their
+//! scripts and probes on Redis 8.8 with an imitation of the kubelet, Services and DNS. The values for
+//! `parallel-syncs` are based on their source.
 
 use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt;

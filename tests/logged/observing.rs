@@ -15,8 +15,8 @@ use crate::common::waiters::*;
 
 const CHAPTER: &str = include_str!("../../docs/observing.md");
 
-/// An event's level, name, message and field names.
-type Event = (String, String, String, BTreeSet<String>);
+/// An event's level, name and field names.
+type Event = (String, String, BTreeSet<String>);
 
 fn sources(folder: &Path, found: &mut Vec<String>) {
     for entry in fs::read_dir(folder).unwrap() {
@@ -38,13 +38,6 @@ fn all_sources() -> Vec<String> {
     found
 }
 
-/// Removes the line continuations from a string literal.
-fn joined(literal: &str) -> String {
-    let mut parts = literal.split("\\\n");
-    let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |text, part| text + part.trim_start())
-}
-
 fn events_in_source() -> BTreeSet<Event> {
     let mut events = BTreeSet::new();
     for text in all_sources() {
@@ -61,14 +54,13 @@ fn events_in_source() -> BTreeSet<Event> {
                 }
                 None => (level, rest.to_owned()),
             };
-            let mut parts = rest.splitn(3, '"');
-            let (fields, message) = (parts.next().unwrap(), parts.next().unwrap());
+            let (fields, _message) = rest.split_once('"').unwrap();
             let fields = fields.split(',').filter_map(|field| {
                 let name = field.split('=').next()?.trim();
                 Some(name.trim_start_matches(['%', '?'])).filter(|name| !name.is_empty())
             });
             let fields = fields.map(str::to_owned).collect();
-            events.insert((level.trim().to_uppercase(), name, joined(message), fields));
+            events.insert((level.trim().to_uppercase(), name, fields));
         }
     }
     events
@@ -91,19 +83,17 @@ fn quoted(cell: &str) -> BTreeSet<String> {
 
 #[test]
 fn the_guide_lists_exactly_the_events_in_the_source() {
-    let levels = ["TRACE", "DEBUG", "INFO", "WARN", "ERROR"];
-    let listed = rows().filter(|cells| levels.contains(&cells[0]));
-    let listed: BTreeSet<Event> = listed
-        .map(|cells| {
-            let name = cells[1].trim_matches('`').to_owned();
-            (
-                cells[0].to_owned(),
-                name,
-                cells[2].to_owned(),
-                quoted(cells[3]),
-            )
+    let sections = CHAPTER.split("\n#### ").skip(1);
+    let listed = sections.flat_map(|section| {
+        let (level, table) = section.split_once('\n').unwrap();
+        let rows = table.lines().filter_map(|row| row.strip_prefix("| `"));
+        rows.map(move |row| {
+            let (name, cells) = row.split_once("` | ").unwrap();
+            let (fields, _notes) = cells.split_once('|').unwrap();
+            (level.to_owned(), name.to_owned(), quoted(fields))
         })
-        .collect();
+    });
+    let listed: BTreeSet<Event> = listed.collect();
     let logged = events_in_source();
     assert!(
         logged.len() > 20,

@@ -6,7 +6,7 @@ use std::fmt::Write;
 use anyhow::{Context, Result};
 
 use crate::contender::Contender;
-use crate::figure::{Spread, text};
+use crate::figure::text;
 use crate::scenario::Scenario::{
     self, Blocking, BlockingLink, Cluster, FourProcesses, HandOff, PersistentLink, Quorum,
     QuorumContended, Replica, Requests, Scoped, ScopedLink, Uncontended, UncontendedLink,
@@ -126,7 +126,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
          ## Method\n\n\
          Measured on {}; {}.\n\n\
          The libraries take turns within each round. The range shows the lowest and highest ratio in any \
-         round, and \"even\" means that the ratio of the medians is between 0.9 and 1.1 before rounding. \
+         round. \
          `benches/compare/README.md` in the repository has the full results and describes the method. To \
          repeat the measurements, run:\n\n\
          ```sh\n{}\n```\n\n\
@@ -221,8 +221,7 @@ fn cost_of_fencing(rows: &[Row]) -> Option<String> {
 
 fn table(lines: &[Line], rows: &[Row]) -> Result<String> {
     let mut table =
-        "| load | redlease | compared with | ratio (range) | redlease is |\n|---|---:|---|---|---|\n"
-            .to_owned();
+        "| load | redlease | compared with | ratio (range) |\n|---|---:|---|---|\n".to_owned();
     for &(name, scenario, label) in lines {
         let cells = find(rows, (scenario, label, CYCLES_PER_SECOND))
             .and_then(cells)
@@ -260,14 +259,13 @@ fn cells(row: &Row) -> Option<String> {
     let (other, ratio) = row.ratio?;
     let ours = row.median(Contender::Redlease)?;
     Some(format!(
-        "{} | {}: {} | {} × ({} … {}) | {}",
+        "{} | {}: {} | {}× ({}–{})",
         text(ours),
         other.name(),
         text(row.median(other)?),
         text(ratio.median),
         text(ratio.min),
         text(ratio.max),
-        verdict(ratio),
     ))
 }
 
@@ -280,33 +278,4 @@ fn readme_cells(row: &Row) -> Option<String> {
         text(theirs),
         best.name()
     ))
-}
-
-/// Judges by the median, because one noisy round can stretch the range past 1.
-fn verdict(ratio: Spread) -> &'static str {
-    if ratio.median > 1.1 {
-        "ahead"
-    } else if ratio.median < 0.9 {
-        "behind"
-    } else {
-        "even"
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_row_is_even_only_if_its_median_ratio_is_within_a_tenth_of_one() {
-        for (ratios, expected) in [
-            ([0.63, 0.72, 1.04], "behind"),
-            ([0.5, 0.89, 2.0], "behind"),
-            ([0.85, 0.9, 0.95], "even"),
-            ([1.05, 1.1, 1.15], "even"),
-            ([0.5, 1.11, 2.0], "ahead"),
-        ] {
-            assert_eq!(verdict(Spread::of(ratios.into())), expected, "{ratios:?}");
-        }
-    }
 }

@@ -8,6 +8,7 @@ mod recreated;
 mod replaced_replicas;
 pub(crate) mod shared_address;
 mod stale;
+mod stock;
 
 use std::time::{Duration, Instant};
 
