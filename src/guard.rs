@@ -575,6 +575,9 @@ impl LockGuard {
     /// [`Error::Unavailable`] is no reason to repeat the work, and after [`Error::Lost`], it may
     /// already be committed.
     ///
+    /// The release needs your runtime. If that may be blocked for long, drop the guard instead, so that
+    /// the watchdog releases the lock.
+    ///
     /// A loss can go undetected in two cases: when the release has to be retried, and when the lock
     /// is [handed over](crate::Lock::handover_for) to another task without contacting Redis.
     ///

@@ -97,7 +97,25 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// # Names in other libraries
 ///
 /// The porting guide lists the [equivalents](crate::guide::porting#equivalents-in-other-libraries)
-/// for rslock, async-redis-lock, redis-py, node-redlock, Redisson and DistributedLock.
+/// for rslock. These are the names elsewhere:
+///
+/// | redlease | async-redis-lock | redis-py | node-redlock 5 | Redisson | DistributedLock (.NET) |
+/// |---|---|---|---|---|---|
+/// | `locker.mutex(key)` | | `client.lock(key)` | | `getLock`, `getFairLock`, `getFencedLock` | `RedisDistributedLock` |
+/// | `lock.lock()` | `acquire_with_options`, without a timeout | `acquire()` | `acquire` with `retryCount: -1` | `lock()` | `AcquireAsync()` |
+/// | `lock.wait_limit(limit).lock()` | `acquire(key)`, which tries for 1 s | `with client.lock(key, blocking_timeout=…)` | `acquire`, which tries for about 2 s, or once with `retryCount: 0` | | `AcquireAsync(timeout)` |
+/// | `lock.try_lock()` | | `acquire(blocking=False)` | | `tryLock()` | `TryAcquireAsync()` |
+/// | `lock.try_lock_for(limit)` | | `acquire(blocking_timeout=…)` | | `tryLock(time, unit)` | `TryAcquireAsync(timeout)` |
+/// | `lock.ttl(time).auto_renew(false)` | | `timeout=…` | `ttl` | `lock(time, unit)` | |
+/// | `lock.wait_limit(limit).run(…)` | | | `using` | | |
+/// | `guard.extend(time)`, which never shortens | | `extend(time, replace_ttl=True)` | `extend(time)` | | |
+/// | `guard.renew()` | | `reacquire()` | | | |
+/// | `guard.is_lost()`, `guard.lost()` | | `not owned()` | `signal.aborted` | | `HandleLostToken` |
+/// | `guard.unlock()`, or a drop | `release()` | `release()` | `release()` | `unlock()` | `DisposeAsync()` |
+/// | `lock.holder()` | | `locked()` | | `isLocked()` | |
+/// | `locker.all(keys)` | | | `acquire([a, b], ttl)` | `getMultiLock` | |
+/// | `locker.reader(key)`, `locker.writer(key)` | | | | `getReadWriteLock` | `RedisDistributedReaderWriterLock` |
+/// | `locker.permit(key, limit)` | | | | `getSemaphore` | `RedisDistributedSemaphore` |
 #[derive(Clone)]
 #[must_use = "a lock does nothing until it is acquired"]
 pub struct Lock {
@@ -620,7 +638,7 @@ impl Lock {
     ///
     /// A lease is only handed to a task that uses the same TTL, `renew_every` and
     /// [`owner`](Self::owner). Each holder still gets its own fencing token, `lost` token and
-    /// `max_hold` limit.
+    /// `max_hold` limit. A writer does not hand over past a reader that is waiting in the same locker.
     ///
     /// The default is 10 milliseconds. Setting this to zero disables handovers, as do
     /// [`auto_renew(false)`](Self::auto_renew) and [`hold_at_least`](Self::hold_at_least).

@@ -328,7 +328,7 @@ impl Builder {
     ///   with [`Error::Unavailable`], with a source such as "only 1 of 2 replicas confirmed". Other
     ///   callers see the lock as taken for up to about 3 s.
     /// * A renewal is retried for as long as the lease lasts. If the lease expires first, the lock
-    ///   is lost.
+    ///   is lost, and its key can remain for one more TTL.
     /// * A `commit` fails with [`Error::Unavailable`]. Its commands have run, but a failover may
     ///   undo them.
     /// * A call can exceed its time limit, by about 1 s with the default timeout.

@@ -133,7 +133,7 @@ pub(crate) struct Run {
     pub(crate) grace: Duration,
 
     /// Only treat the lock as held once COUNT replicas have it. By default, one is awaited if the
-    /// master has one, and 0 turns that off
+    /// master has one, and 0 turns that off. Not supported with a quorum
     #[arg(long, value_name = "COUNT")]
     pub(crate) replicas: Option<u32>,
 

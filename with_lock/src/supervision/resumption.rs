@@ -7,6 +7,8 @@
 //!
 //! We therefore watch each parent until it has had its chance to react, and resume it again if it
 //! stops. Watching for any longer would also resume a process that the user stops on purpose.
+//!
+//! A wrapper that `hidepid` hides from us may not be resumed.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
