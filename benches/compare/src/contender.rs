@@ -69,8 +69,8 @@ pub struct Store {
     /// The URL of a single server, or the URLs of a quorum or cluster.
     pub urls: Vec<String>,
     pub is_cluster: bool,
-    /// How many replicas redlease waits for.
-    pub wait_for_replicas: u32,
+    /// Whether redlease's default of waiting for a replica is turned off.
+    pub ignores_replicas: bool,
 }
 
 /// A connected lock library. Clones share the connection.

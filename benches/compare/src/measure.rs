@@ -30,8 +30,8 @@ pub struct Case {
     pub has_replica: bool,
     /// Whether standalone servers run with `appendfsync always`. Otherwise, they persist nothing.
     pub is_persistent: bool,
-    /// How many replicas redlease waits for.
-    pub wait_for_replicas: u32,
+    /// Whether redlease's default of waiting for a replica is turned off.
+    pub ignores_replicas: bool,
     /// The one-way delay of the link to each server, or `None` for a direct loopback connection.
     pub delay: Option<Duration>,
     /// Whether each process is next to one of the servers, and only uses the links to the others.
@@ -140,7 +140,7 @@ fn slice(case: &Case, contender: Contender, servers: &[Server], urls: &[String])
                 store: Store {
                     urls,
                     is_cluster: case.is_cluster,
-                    wait_for_replicas: case.wait_for_replicas,
+                    ignores_replicas: case.ignores_replicas,
                 },
                 load: load.clone(),
                 process,

@@ -14,7 +14,11 @@ impl Client for Locker {
     type Lock = redlease::Lock;
 
     async fn connect(store: &Store) -> Result<Self> {
-        let builder = Self::builder().wait_for_replicas(store.wait_for_replicas);
+        let builder = if store.ignores_replicas {
+            Self::builder().wait_for_replicas(0)
+        } else {
+            Self::builder()
+        };
         Ok(match &store.urls[..] {
             urls if store.is_cluster => builder.cluster(urls).await?,
             [url] => builder.connect(url).await?,

@@ -36,7 +36,8 @@ pub enum Scenario {
     QuorumFrozen,
     /// A cluster of 3 servers, each task its own key: 1, 16 and 128 tasks
     Cluster,
-    /// A server with one replica, without and with waiting for it, each task its own key: 1 and 64 tasks
+    /// A server with one replica, without and with waiting for it, each task its own key: 1 and 64 tasks. And
+    /// one key for 4 processes
     Replica,
     /// One key, 64 tasks of one process, nothing done while it is held
     OneProcess,
@@ -167,7 +168,7 @@ impl Scenario {
             Self::Blocking => "blocking API on loopback, by threads",
             Self::Quorum => "quorum, a key for each task",
             Self::Cluster => "cluster of 3, a key for each task",
-            Self::Replica => "one replica, a key for each task",
+            Self::Replica => "one replica",
             Self::QuorumFrozen => "quorum of 3, one server frozen",
             Self::OneProcess | Self::FourProcesses => "one key, empty section",
             Self::HandOff => "one key, 5 ms section, 10 ms rest",
@@ -211,9 +212,7 @@ impl Scenario {
                 vec![entry("1 task", case, [CYCLES, wait])]
             }
             Self::Cluster => [1, 16, 128].map(|tasks| scale.cluster(tasks)).into(),
-            Self::Replica => [(1, 0), (1, 1), (64, 0), (64, 1)]
-                .map(|(tasks, awaited)| scale.replica(tasks, awaited))
-                .into(),
+            Self::Replica => scale.replicas(),
             Self::OneProcess => {
                 let load = cycles(64, Some("one"));
                 let case = scale.one_server(1, load, &WAITING);
@@ -313,7 +312,7 @@ impl Scale {
             is_cluster: false,
             has_replica: false,
             is_persistent: false,
-            wait_for_replicas: 0,
+            ignores_replicas: false,
             delay: None,
             has_regions: false,
             frozen: false,
@@ -460,12 +459,29 @@ impl Scale {
         entry("1 process", case, figures)
     }
 
-    /// A server with one replica, which redlease waits for if `awaited` is 1. The baseline never
-    /// waits, so it shows whether two rows were measured under the same conditions.
-    fn replica(self, tasks: usize, awaited: u32) -> Entry {
-        let mut case = self.one_server(1, cycles(tasks, None), &[Floor, Redlease]);
+    fn replicas(self) -> Vec<Entry> {
+        let loads = [
+            ("1 task", 1, cycles(1, None)),
+            ("64 tasks", 1, cycles(64, None)),
+            ("one key, 4 processes", 4, cycles(1, Some("replica"))),
+        ];
+        let entries = loads.into_iter().flat_map(|(name, processes, load)| {
+            [false, true].map(|is_awaited| self.replica(name, processes, load.clone(), is_awaited))
+        });
+        entries.collect()
+    }
+
+    /// A server with one replica. The baseline never waits for it, so it shows whether two rows were
+    /// measured under the same conditions.
+    fn replica(self, name: &str, processes: usize, load: Cycles, is_awaited: bool) -> Entry {
+        // The baseline cannot wait for a lock.
+        let contenders: &[_] = match load.key {
+            Some(_) => &[Redlease],
+            None => &[Floor, Redlease],
+        };
+        let mut case = self.one_server(processes, load, contenders);
         case.has_replica = true;
-        case.wait_for_replicas = awaited;
+        case.ignores_replicas = !is_awaited;
         let rate = figure(
             CYCLES_PER_SECOND,
             Sample::cycles_per_second,
@@ -475,8 +491,8 @@ impl Scale {
             against: Some(Fixed(Floor)),
             ..REQUESTS
         };
-        let label = format!("{}, `wait_for_replicas({awaited})`", count(tasks, "task"));
-        entry(&label, case, [rate, requests])
+        let mode = if is_awaited { "awaited" } else { "ignored" };
+        entry(&format!("{name}, {mode}"), case, [rate, requests])
     }
 
     /// Compares with the cluster client of redis-rs.

@@ -60,11 +60,7 @@ const ON_LOOPBACK: [Line; 12] = [
         FourProcesses,
         "4 processes × 4",
     ),
-    (
-        "`wait_for_replicas(1)`, 1 task",
-        Replica,
-        "1 task, `wait_for_replicas(1)`",
-    ),
+    ("one replica, 1 task", Replica, "1 task, awaited"),
     ("Cluster, 16 tasks", Cluster, "16 tasks"),
     ("quorum of 3, 1 task", Quorum, "of 3, 1 task"),
     (
@@ -122,7 +118,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
          ## Under contention\n\n\
          {CONTENTION}\n\n{}\n\
          ## What the figures mean\n\n\
-         {NOTES}\n{}\n\n\
+         {NOTES}\n{}\n{}\n\n\
          ## Method\n\n\
          Measured on {}; {}.\n\n\
          The libraries take turns within each round. The range shows the lowest and highest ratio in any \
@@ -137,6 +133,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
         table(&ON_LOOPBACK, rows)?,
         contention_table(rows)?,
         cost_of_fencing(rows).context("no figures of the server's time")?,
+        cost_of_a_replica(rows).context("no figures with a replica")?,
         setting.versions,
         setting.run,
         setting.command,
@@ -208,6 +205,26 @@ release build with Rust 1.95, the README's async program generates about 24,000 
 blocking one 2,000. The library has 1.5 million, so the first release build takes a few minutes of CPU time. \
 `benches/build_cost/count.sh` in the repository prints these counts. The compiler needs about 1 GB of \
 memory, and the README's program takes 7 MB when stripped, compared with 1.4 MB for bare redis-rs.";
+
+fn cost_of_a_replica(rows: &[Row]) -> Option<String> {
+    let share = |load: &str| {
+        let rate = |mode: &str| {
+            let row = find(
+                rows,
+                (Replica, &format!("{load}, {mode}"), CYCLES_PER_SECOND),
+            )?;
+            row.median(Contender::Redlease)
+        };
+        Some(text(rate("awaited")? / rate("ignored")?))
+    };
+    Some(format!(
+        "- Waiting for a replica keeps {} of the rate of `wait_for_replicas(0)` with 1 task, {} with 64, and \
+         {} of the handovers between 4 processes.",
+        share("1 task")?,
+        share("64 tasks")?,
+        share("one key, 4 processes")?,
+    ))
+}
 
 fn cost_of_fencing(rows: &[Row]) -> Option<String> {
     let row = find(rows, (Uncontended, "256 tasks", SERVER_MICROS))?;
