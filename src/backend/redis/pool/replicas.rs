@@ -1,7 +1,7 @@
 //! Sets up a new connection to wait for replicas, and acts as the witness for its master.
 
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::is_protocol_mismatch;
@@ -56,10 +56,10 @@ impl Witness for Connector {
         let deadline = Instant::now() + self.options.command_timeout;
         match self.endpoint.monitors() {
             Some(monitors) => monitors.vouch_for(connection.server(), deadline),
-            // All that we can ask is where the address leads now.
+            // All that we can ask is where the address leads now. Connecting may take longer than a
+            // command, in which case the answer serves the callers' retries.
             None => Box::pin(async move {
-                let opened = timeout_at(deadline, self.open()).await;
-                matches!(opened, Ok(Ok(new)) if new.info.run_id == connection.info.run_id)
+                matches!(self.open().await, Ok(new) if new.info.run_id == connection.info.run_id)
             }),
         }
     }

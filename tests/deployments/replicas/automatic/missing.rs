@@ -4,7 +4,7 @@ use std::assert_matches;
 use std::error::Error as _;
 use std::time::{Duration, Instant};
 
-use redlease::{Error, Locker};
+use redlease::{Credentials, Error, Locker};
 use testkit::{Cluster, DEADLINE, MASTER, Mode, Sentinels, Server, eventually};
 use tokio::time::sleep;
 
@@ -184,4 +184,38 @@ async fn assert_eventually_opens_no_connections(
     change.await;
     let stops = async { while connections_while_locking(locker, master, period).await > 0 {} };
     within(DEADLINE, "the locker stops opening connections", stops).await;
+}
+
+#[tokio::test]
+async fn p13_a_witness_counts_although_connecting_takes_longer_than_a_command() {
+    let mut pair = LinkedPair::start();
+    pair.master.add_user("ann", &["~*", "&*", "+@all"]);
+    let slow_login = async || {
+        sleep(Duration::from_millis(1200)).await;
+        Ok::<_, String>(Credentials::new("pw").user("ann"))
+    };
+    let builder = Locker::builder().ttl(DEADLINE).credentials(slow_login);
+    let locker = builder.connect(pair.master.url()).await.unwrap();
+    pair.replica.kill();
+    let guard = locker.mutex("key").lock().await.unwrap();
+    guard.renew().await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn a_backup_does_not_keep_a_locker_reconnecting() {
+    // Like a backup, a replica that has left only leaves a backlog.
+    let mut pair = LinkedPair::start();
+    pair.replica.kill();
+    let master = &pair.master;
+    eventually("the master has noticed", || {
+        master
+            .info(&["INFO", "replication"], "connected_slaves")
+            .as_deref()
+            == Some("0")
+    })
+    .await;
+    let locker = Locker::connect(master.url()).await.unwrap();
+    let first_minute = sleep(Duration::from_secs(60));
+    assert_eventually_opens_no_connections(&locker, master, first_minute).await;
 }

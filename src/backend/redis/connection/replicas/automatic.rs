@@ -42,8 +42,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(60);
 const LOOK_SOON: Duration = Duration::from_secs(3);
 /// The longest pause between two `WAIT`s that time out. Each of them stalls the whole connection.
 const MAX_WAIT_PAUSE: Duration = Duration::from_secs(30);
-/// By this time, a replica that has been cut off no longer counts as [online](Replication::is_online).
-const OFFLINE_AFTER: Duration = Duration::from_secs(3);
+/// This many `WAIT`s span at least 3 s. By then, a replica that has been cut off no longer counts as
+/// [online](Replication::is_online).
+const TIMEOUTS_IF_DISTANT: u32 = 3;
 
 /// Whoever decides on failovers.
 pub(crate) trait Witness: Send + Sync {
@@ -60,6 +61,8 @@ pub(crate) struct Master {
     had_replica: AtomicBool,
     /// Whether a proxy spreads the requests over several masters, so that `WAIT` means nothing.
     is_sharded: AtomicBool,
+    /// When the master was first found to be [abandoned](Replication::is_abandoned), if it still is.
+    abandoned_since: Mutex<Option<Instant>>,
     reports: Reports,
 }
 
@@ -70,8 +73,18 @@ impl Master {
             is_monitored,
             had_replica: AtomicBool::new(false),
             is_sharded: AtomicBool::new(false),
+            abandoned_since: Mutex::default(),
             reports: Reports::new(),
         }
+    }
+
+    /// Returns `true` if we have known for less than a minute that the master is abandoned. After
+    /// that, the likely cause is a backup or a replica that was removed, rather than a failover.
+    fn is_newly_abandoned(&self, replication: &Replication) -> bool {
+        let mut since = self.abandoned_since.lock();
+        let first = since.unwrap_or_else(Instant::now);
+        *since = replication.is_abandoned.then_some(first);
+        replication.is_abandoned && first.elapsed() < LOOK_EVERY
     }
 
     /// Returns `true` if a replica could take over from a master that reports `replication`.
@@ -110,9 +123,10 @@ enum Status {
 struct Gap {
     since: Instant,
     vouched_until: Instant,
-    /// When `WAIT` may be tried again, and the pause that follows if it times out too.
+    /// When `WAIT` may be tried again.
     wait_at: Instant,
-    pause: Duration,
+    /// How many of them have timed out.
+    timeouts: u32,
 }
 
 impl Gap {
@@ -122,14 +136,15 @@ impl Gap {
             since: now,
             vouched_until: now,
             wait_at: now,
-            pause: VOUCHED_FOR,
+            timeouts: 0,
         }
     }
 
     fn after_timeout(self) -> Self {
+        let pause = VOUCHED_FOR * 2_u32.saturating_pow(self.timeouts);
         Self {
-            wait_at: Instant::now() + self.pause,
-            pause: MAX_WAIT_PAUSE.min(2 * self.pause),
+            wait_at: Instant::now() + pause.min(MAX_WAIT_PAUSE),
+            timeouts: self.timeouts.saturating_add(1),
             ..self
         }
     }
@@ -177,13 +192,14 @@ impl Automatic {
         }
         let is_new = self.opened.elapsed() < LOOK_EVERY;
         let was_expected = had_replica.fetch_and(is_new, Ordering::Relaxed);
-        if replication.is_abandoned {
+        let is_abandoned = self.master.is_newly_abandoned(replication);
+        if is_abandoned {
             // Its replica may have been promoted before we connected, so follow the address (C7).
             connection
                 .health
                 .set_may_be_demoted(connection.receives_grants);
         }
-        let is_soon = is_new && (was_expected || replication.is_abandoned);
+        let is_soon = is_new && (was_expected || is_abandoned);
         let look_at = Instant::now() + if is_soon { LOOK_SOON } else { LOOK_EVERY };
         *self.status.lock() = Status::Absent { look_at };
     }
@@ -211,7 +227,7 @@ impl Automatic {
             Status::Confirming => (Gap::new(), Replication::ONLINE),
         };
         // A replica that is still online follows this master, and is merely too distant to confirm.
-        let is_followed = replication.is_online && gap.since.elapsed() >= OFFLINE_AFTER;
+        let is_followed = replication.is_online && gap.timeouts >= TIMEOUTS_IF_DISTANT;
         if replication.is_online && gap.wait_at <= Instant::now() {
             match connection.send_wait(self.required, callers).await {
                 Ok(None) => {
