@@ -6,23 +6,31 @@ use std::time::Duration;
 
 use humantime::DurationError;
 
+const EXPECTED: &str =
+    "expected a duration such as 30s, 1.5h or 1h30m, with the units ms, s, m, h or d";
+const TOO_LONG: &str = "the duration is too long, or has too many decimal places";
+
 /// Parses a duration such as `30s`, `1.5m`, `5 min` or `1h30m`. A bare number means seconds.
 pub(crate) fn parse(text: &str) -> Result<Duration, &'static str> {
     // To humantime, an uppercase `M` means months.
-    let mut text = text.trim().to_lowercase();
-    if text.starts_with('.') {
-        text.insert(0, '0');
+    let text = text.trim().to_lowercase();
+    let unit = text.trim_start_matches(|letter: char| letter.is_ascii_digit() || letter == '.');
+    let Ok(number) = text[..text.len() - unit.len()].parse::<f64>() else {
+        return Err(EXPECTED);
+    };
+    if unit.contains(|letter: char| letter.is_ascii_digit()) {
+        return parse_exactly(&text);
     }
-    if text
-        .chars()
-        .all(|letter| letter.is_ascii_digit() || letter == '.')
-    {
-        text.push('s');
-    }
+    // humantime refuses a fraction that it would have to round, such as `0.333h`.
+    let unit = parse_exactly(&format!("1{}", if unit.is_empty() { "s" } else { unit }))?;
+    Duration::try_from_secs_f64(number * unit.as_secs_f64()).or(Err(TOO_LONG))
+}
+
+fn parse_exactly(text: &str) -> Result<Duration, &'static str> {
     // humantime's own messages quote the value, which could be a misplaced password.
-    humantime::parse_duration(&text).map_err(|error| match error {
-        DurationError::NumberOverflow => "the duration is too long, or has too many decimal places",
-        _ => "expected a duration such as 30s, 1.5h or 1h30m, with the units ms, s, m, h or d",
+    humantime::parse_duration(text).map_err(|error| match error {
+        DurationError::NumberOverflow => TOO_LONG,
+        _ => EXPECTED,
     })
 }
 
@@ -51,6 +59,8 @@ mod tests {
             (".5s", 500),
             (" 30s\r\n", 30_000),
             ("1s500ms", 1_500),
+            ("0.333h", 1_198_800),
+            ("0.30000000000000004", 300),
         ] {
             assert_eq!(parse(text), Ok(Duration::from_millis(milliseconds)));
         }
