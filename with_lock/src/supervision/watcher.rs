@@ -48,6 +48,9 @@ pub(crate) struct Watcher {
     pub(crate) ttl: Duration,
     #[arg(value_parser = duration::parse)]
     pub(crate) grace: Duration,
+    /// How much of the lease is kept for cleaning up.
+    #[arg(value_parser = duration::parse)]
+    pub(crate) reserve: Duration,
     pub(crate) group: Group,
     pub(crate) own_program: PathBuf,
     #[command(flatten)]
@@ -61,6 +64,7 @@ impl Watcher {
         command.arg0(WATCHER);
         command.arg(format_duration(self.ttl).to_string());
         command.arg(format_duration(self.grace).to_string());
+        command.arg(format_duration(self.reserve).to_string());
         let group = self.group.to_possible_value();
         command.args(group.as_ref().map(|group| group.get_name()));
         command.arg(&self.own_program);
@@ -154,7 +158,7 @@ impl Watcher {
     /// with_lock is still running, so we ask the kernel.
     async fn until_unresponsive(&self, with_lock: Option<Pid>, heartbeat: Heartbeat) {
         let mut patience = min_silence(self.ttl);
-        if self.grace.is_zero() {
+        if self.reserve.is_zero() {
             // The job is about to be killed, and must take no step once the key has expired. Give
             // with_lock half of the safety margin to do so, or to report a renewal.
             patience = patience.min(heartbeat.lease_left() + self.ttl / 200);

@@ -255,7 +255,8 @@ impl Run {
         signals.catch(&[Signal::WINCH, Signal::CONT])?;
         let watcher = Watcher {
             ttl: self.ttl,
-            grace: self.lease().grace,
+            grace: self.grace,
+            reserve: self.lease().reserve(),
             group: Group::choose(),
             own_program: launcher::own_program(),
             launch: Launch {

@@ -172,6 +172,14 @@ fn p1_a_job_that_is_cut_off_cleans_up_while_it_has_the_lock() {
 }
 
 #[test]
+fn a_restart_grace_does_not_cost_the_job_its_clean_up_if_with_lock_dies() {
+    let tidy = "trap 'echo tidy >>log; exit' TERM";
+    let scene = Scene::with_query("--ttl 10s --restart-grace 10s", "", tidy);
+    scene.running.signal(Signal::KILL);
+    eventually_blocking("the job cleans up", || scene.count("tidy") > 0);
+}
+
+#[test]
 fn p13_with_default_options_a_job_survives_a_cut_of_five_and_a_half_seconds() {
     let scene = Scene::start("", "");
     // The worst moment is just before a renewal.
