@@ -397,10 +397,10 @@ impl Run {
             return Err(Failure::new(USAGE, message));
         }
         if let Some(flaw) = stray_characters::describe_key_flaw(&self.key) {
+            // Do not quote the key, which could be a misplaced URL with a password.
             let message = format!(
-                "the key {:?} {flaw}, perhaps from an env file, so it would not exclude runs that \
-                 use the plain name",
-                self.key
+                "the key {flaw}, perhaps from an env file, so it would not exclude runs that use \
+                 the plain name"
             );
             return Err(Failure::new(USAGE, message));
         }
