@@ -49,10 +49,9 @@ async fn assert_only_the_default_prevents_overlaps(
     scenario: impl AsyncFn(Builder, fn(&[&Proxy])) -> usize,
 ) {
     let zero = builder().restart_grace(Duration::ZERO);
-    let (by_default, with_zero) = tokio::join!(
-        scenario(builder(), |_| ()),
-        scenario(zero, |links| links.iter().for_each(|link| link.hold())),
-    );
+    // One after the other, because starting servers blocks the thread.
+    let by_default = scenario(builder(), |_| ()).await;
+    let with_zero = scenario(zero, |links| links.iter().for_each(|link| link.hold())).await;
     assert_eq!(by_default, 0, "by default, the holders must notice first");
     assert!(with_zero > 0, "the scenario should produce two holders");
 }
@@ -155,7 +154,7 @@ fn through(link: &Proxy, server: &Server) -> Builder {
 #[tokio::test]
 async fn a_master_under_sentinel() {
     assert_only_the_default_prevents_overlaps(async |rival, delay| {
-        let mut set = Sentinels::plain("save ''", &[]);
+        let mut set = Sentinels::plain("save ''\nrepl-diskless-sync-delay 0", &[]);
         let link = Proxy::in_front_of(set.servers[0].port);
         let holder = through(&link, &set.servers[0])
             .sentinel(set.urls(), MASTER)
