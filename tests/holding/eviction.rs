@@ -21,12 +21,17 @@ fn p4_a_holder_is_told_of_an_eviction_that_its_own_connection_causes() {
     let builder = blocking::Locker::builder().ttl(Duration::from_secs(3600));
     let locker = builder.connect(server.url()).unwrap();
     let guard = locker.mutex("lock").lock().unwrap();
-    eventually_blocking("the key is tracked", || tracked(&server) > 0);
+    eventually_blocking("the key is tracked", || {
+        server
+            .info(&["INFO", "stats"], "tracking_total_keys")
+            .as_deref()
+            != Some("0")
+    });
     // Redis only makes room when the next command arrives, which is the second of these.
     let mut pipeline = redis::pipe();
     pipeline.setrange("data", 16 << 20, "x").ignore();
     let _ = guard.commit::<()>(&pipeline);
-    let _ = locker.mutex("other").try_lock();
+    let _ = locker.mutex("other").holder();
     eventually_blocking("the loss is noticed", || guard.is_lost());
 }
 
