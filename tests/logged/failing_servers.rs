@@ -178,7 +178,7 @@ async fn a_distant_server_and_one_in_its_restart_grace_are_not_reported() {
     let link = Proxy::in_front_of(servers.0[0].port);
     let delay = Mode::Delay(Duration::from_millis(150));
     link.set(delay, delay);
-    let urls = [link.url(), servers.0[1].url(), servers.0[2].url()];
+    let urls = [link.url(), servers.0[1].url(), servers.0[2].url()].map(testkit::bare);
     let builder = Locker::builder().outage_limit(DEADLINE);
     let builder = builder.restart_grace(MIN_FAILURE_TIME);
     let locker = builder.quorum(&urls).await.unwrap();

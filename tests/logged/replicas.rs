@@ -19,15 +19,18 @@ async fn a_user_without_wait_keeps_working_with_one_warning() {
         let master = &set.servers[0];
         set_acl_rule(master, &rule("One server"), missing);
         let locker = Locker::connect(url_of_ann(master)).await.unwrap();
+        let count = || logs::count(&format!("127.0.0.1:{}", master.port), CANNOT_WAIT);
+        // A replica that has only just connected is not awaited yet.
+        let began = Instant::now();
+        while count() < warnings && began.elapsed() < DEADLINE {
+            locker.mutex(KEY).run(async |_| ()).await.unwrap();
+        }
         for _ in 0..10 {
             locker.mutex(KEY).run(async |_| ()).await.unwrap();
         }
         let is_denied = refused(master).iter().any(|(_, command)| command == "wait");
         assert_eq!(is_denied, warnings > 0);
-        assert_eq!(
-            logs::count(&format!("127.0.0.1:{}", master.port), CANNOT_WAIT),
-            warnings
-        );
+        assert_eq!(count(), warnings);
     }
 }
 

@@ -141,7 +141,7 @@ impl Deployment for Quorum {
 
     fn table(&self) -> Vec<(&'static str, Without)> {
         let mut table = ONE_SERVER.to_vec();
-        table.retain(|(word, _)| ![WEIGHTS, "+zcard", "+zscore"].contains(word));
+        table.retain(|(word, _)| ![WEIGHTS, "+zcard", "+zscore", "+wait"].contains(word));
         table.push(("~{lock:invoice:42}:fence-owner", NoLock));
         table
     }

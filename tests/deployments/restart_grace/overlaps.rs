@@ -145,16 +145,23 @@ async fn p15_no_overlap_if_a_cluster_master_restarts() {
             node_timeout: Duration::from_secs(10),
             ..ClusterOptions::default()
         });
-        let first = first
-            .cluster(cluster.urls().iter().map(bare))
-            .await
-            .unwrap();
+        // The holder would otherwise notice the restart during those 2 seconds.
+        let (master, link) = (
+            cluster.nodes[1].port,
+            Proxy::in_front_of(cluster.nodes[1].port),
+        );
+        let proxy = link.port();
+        let map =
+            move |host: &str, port| (host.to_owned(), if port == master { proxy } else { port });
+        let first = first.address_map(map).flush_timeout(Duration::ZERO);
+        let first = first.cluster([bare(cluster.nodes[0].url())]).await.unwrap();
         let second = second
             .cluster(cluster.urls().iter().map(bare))
             .await
             .unwrap();
         let key = cluster.key_at(1);
         let guard = first.writer(&key).lock().await.unwrap();
+        link.hold();
         cluster.nodes[1].restart();
         overlaps(&guard, second.writer(&key).outage_limit(DEADLINE)).await
     })

@@ -147,10 +147,14 @@ async fn a_locker_that_connects_during_a_stalled_failover_waits_until_it_times_o
 #[ignore = "extended: needs a prompt machine"]
 async fn p13_a_stalled_failover_loses_no_lease_and_reports_no_free_lock_as_taken() {
     let set = sentinels_without_timeouts();
-    let locker = builder().sentinel(set.urls(), MASTER).await.unwrap();
-    until_listening(&set.sentinels[0], 1).await;
+    // By default, a renewal that no replica confirms does not count while requests are held back.
+    let by_default = Locker::sentinel(set.urls(), MASTER).await.unwrap();
+    let locker = builder().wait_for_replicas(0);
+    let locker = locker.sentinel(set.urls(), MASTER).await.unwrap();
+    until_listening(&set.sentinels[0], 2).await;
     // Unless they are renewed, these leases expire while requests are still held back.
     let short = each_kind(&locker).map(|lock| lock.ttl(Duration::from_secs(2)));
+    let ordinary = by_default.mutex("default TTL").lock().await.unwrap();
     let guards = hold(&short).await;
     let scripts = set.servers[0].calls("evalsha");
     set.servers[1..].iter().for_each(Server::freeze);
@@ -177,6 +181,7 @@ async fn p13_a_stalled_failover_loses_no_lease_and_reports_no_free_lock_as_taken
     for guard in guards {
         assert_eq!(guard.lost_reason(), None, "{}", guard.key());
     }
+    ordinary.renew().await.unwrap();
 }
 
 /// Waits until the locker has learned of the failover.

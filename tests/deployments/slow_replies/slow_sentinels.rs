@@ -97,9 +97,9 @@ impl SlowHolders {
 
     /// Returns once every lease has been renewed over the slow link. If there are several sentinels,
     /// they share one address.
-    async fn start(set: &Sentinels, ttl: Duration, round_trip: Duration) -> Self {
+    async fn start(set: &Sentinels, builder: Builder, ttl: Duration, round_trip: Duration) -> Self {
         let links = [Links::to(&set.servers), Links::to(&set.sentinels)];
-        let builder = Locker::builder().ttl(ttl).flush_timeout(Duration::ZERO);
+        let builder = builder.ttl(ttl).flush_timeout(Duration::ZERO);
         // The first sentinel leads the failover, so give the ordinary subscription to the last.
         let last = set.sentinels.len() - 1;
         let address = Proxy::in_front_of(links[1].proxies[last].port());
@@ -166,26 +166,28 @@ async fn p1_a_failover_behind_a_slow_link_and_one_address_gives_no_second_holder
 
 async fn assert_no_overlaps(sentinels: fn() -> Sentinels) {
     let ms = Duration::from_millis;
+    // Waiting for a replica doubles the round trips, which the last three leases would not survive.
+    let unreplicated = || Locker::builder().wait_for_replicas(0);
     let cases = [
-        (1200, 10_000, false),
-        (2000, 10_000, false),
-        (5000, 30_000, false),
-        (5000, 30_000, true),
+        (Locker::builder(), 1200, 10_000, false),
+        (Locker::builder(), 2000, 30_000, false),
+        (unreplicated(), 2000, 10_000, false),
+        (unreplicated(), 5000, 30_000, false),
+        (unreplicated(), 5000, 30_000, true),
     ];
-    let cases =
-        cases.map(|(round_trip, ttl, pauses)| (ms(round_trip), ms(ttl), pauses, sentinels()));
-    let results = join_all(
-        cases
-            .iter()
-            .map(async |&(round_trip, ttl, pauses, ref set)| {
-                let holders = SlowHolders::start(set, ttl, round_trip).await;
-                if pauses {
-                    let () = set.servers[0].command(&["CLIENT", "PAUSE", "5000", "WRITE"]);
-                }
-                set.failover(0).await;
-                (round_trip, pauses, holders.overlaps(set, ttl).await)
-            }),
-    )
+    let cases = cases.map(|(builder, round_trip, ttl, pauses)| {
+        (builder, ms(round_trip), ms(ttl), pauses, sentinels())
+    });
+    let results = join_all(cases.iter().map(
+        async |&(ref builder, round_trip, ttl, pauses, ref set)| {
+            let holders = SlowHolders::start(set, builder.clone(), ttl, round_trip).await;
+            if pauses {
+                let () = set.servers[0].command(&["CLIENT", "PAUSE", "5000", "WRITE"]);
+            }
+            set.failover(0).await;
+            (round_trip, pauses, holders.overlaps(set, ttl).await)
+        },
+    ))
     .await;
     let is_exclusive = results.iter().all(|(.., overlaps)| overlaps.is_empty());
     assert!(
@@ -203,7 +205,9 @@ async fn p13_an_aborted_failover_of_a_slow_master_loses_no_lease() {
         ..without_failovers()
     });
     let ttl = Duration::from_secs(10);
-    let holders = SlowHolders::start(&set, ttl, Duration::from_secs(2)).await;
+    // By default, neither the frozen replicas nor this slow sentinel could confirm a renewal.
+    let builder = Locker::builder().wait_for_replicas(0);
+    let holders = SlowHolders::start(&set, builder, ttl, Duration::from_secs(2)).await;
     set.servers[1..].iter().for_each(Server::freeze);
     begin_failover(&set).await;
     until_renewed(&holders.guards, 2 * ttl).await;

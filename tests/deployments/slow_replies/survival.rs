@@ -151,7 +151,7 @@ async fn p13_leases_with_default_options_survive_slow_replies_on_each_deployment
         async {
             let links = Links::to(&sentinels.servers);
             let locker = links.route(builder()).sentinel(sentinels.urls(), MASTER);
-            assert_survives("Sentinel", &links, locker.await, 2000).await;
+            assert_survives("Sentinel", &links, locker.await, 1200).await;
         },
         async {
             let links = Links::to(&cluster.nodes);
