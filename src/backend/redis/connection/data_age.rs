@@ -22,10 +22,10 @@ impl Connection {
         let restarted = uptime.map_or(0, |uptime| {
             // The reported uptime can be up to one second too high.
             let uptime = u64::try_from(uptime).unwrap_or(0).saturating_sub(1);
-            self.opened_at
+            self.inspected_at
                 .saturating_sub(uptime.saturating_mul(MICROS_PER_SECOND))
         });
-        [self.opened_at, restarted]
+        [self.opened_at, restarted.min(self.opened_at)]
     }
 }
 
