@@ -68,6 +68,19 @@ async fn p14_a_slow_renewal_only_counts_if_a_replica_confirms_it() {
 }
 
 #[tokio::test]
+async fn p13_a_slow_renewal_counts_although_the_replica_was_missing_before() {
+    let set = sentinels();
+    let links = Links::to(&set.servers);
+    set.servers[1].freeze();
+    let builder = links.route(scaled_down());
+    let locker = builder.sentinel(set.urls(), MASTER).await.unwrap();
+    let guard = hold(locker.mutex("k")).await;
+    until_renewed([&guard], TTL).await;
+    links.slow_down(ROUND_TRIP);
+    until_renewed([&guard], TTL + 2 * ROUND_TRIP).await;
+}
+
+#[tokio::test]
 async fn p4_a_deleted_key_is_noticed_while_replies_are_slow() {
     let server = [Server::start()];
     let links = Links::to(&server);

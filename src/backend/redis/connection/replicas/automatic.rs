@@ -220,6 +220,14 @@ impl Automatic {
         let (mut gap, replication) = match status {
             Status::Absent { .. } => return Ok(None),
             Status::Missing(gap) if Instant::now() < gap.vouched_until => return Ok(None),
+            // `INFO` would time out on such a slow link, so just try whether a replica is back.
+            Status::Missing(Gap { since, .. }) if callers.iter().any(WaitCaller::is_patient) => (
+                Gap {
+                    since,
+                    ..Gap::new()
+                },
+                Replication::ONLINE,
+            ),
             Status::Missing(gap) => {
                 let deadline = Instant::now() + self.required.command_timeout;
                 (gap, connection.fetch_info(deadline).await?.replication)

@@ -99,6 +99,12 @@ pub(super) struct WaitCaller {
     limit: WaitLimit,
 }
 
+impl WaitCaller {
+    fn is_patient(&self) -> bool {
+        self.limit == WaitLimit::None
+    }
+}
+
 /// How long the reply to a `WAIT` is awaited.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WaitLimit {
@@ -232,7 +238,7 @@ impl Connection {
         // The server processes nothing else on this connection during the `WAIT`, so give other
         // requests extra time (W3).
         let _blocked = self.health.block_until(now + required.max_block());
-        let reply = if callers.iter().any(|caller| caller.limit == WaitLimit::None) {
+        let reply = if callers.iter().any(WaitCaller::is_patient) {
             let all_gone = join_all(callers.iter_mut().map(|caller| caller.result.closed()));
             // The next `WAIT` must not be sent while this one can still block the connection (W3).
             let unwanted = join(all_gone, sleep(required.max_block()));
