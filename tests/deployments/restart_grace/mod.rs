@@ -73,3 +73,15 @@ async fn until_in_grace(lock: &Lock) {
     };
     within(DEADLINE, "try_lock reports the grace period", attempts).await;
 }
+
+/// Makes a locker reach the announced server through `link`.
+fn through(builder: Builder, link: &Proxy, server: &Server) -> Builder {
+    let (announced, port) = (server.port, link.port());
+    let map = move |host: &str, other| {
+        (
+            host.to_owned(),
+            if other == announced { port } else { other },
+        )
+    };
+    builder.flush_timeout(Duration::ZERO).address_map(map)
+}

@@ -5,7 +5,7 @@ use std::time::Duration;
 use redlease::{Builder, Lock, LockGuard, Locker};
 use testkit::*;
 
-use super::{DAY, SHORT, with_grace};
+use super::{DAY, SHORT, through, with_grace};
 use crate::common::waiters::*;
 
 /// Runs a scenario with and without a grace period. The scenario receives builders for the first
@@ -78,13 +78,16 @@ async fn p15_no_overlap_between_a_writer_and_a_waiter_queued_before_the_restart(
         let second = second.connect(bare(server.url())).await.unwrap();
         // Wait out the grace period after the initial start, so that the waiter can join the queue.
         drop(second.mutex("other").lock().await.unwrap());
-        let first = first.connect(bare(server.url())).await.unwrap();
+        let link = Proxy::in_front_of(server.port);
+        let first = first.flush_timeout(Duration::ZERO);
+        let first = first.connect(bare(link.url())).await.unwrap();
         let guard = first.writer("k").lock().await.unwrap();
         let waiter = wait_for(&second.writer("k"));
         eventually("the waiter is in the queue, or the guard is lost", || {
             queued(&server, "k") == 1 || guard.is_lost()
         })
         .await;
+        link.hold();
         server.restart();
         let _later = done(waiter).await;
         !guard.is_lost()
@@ -96,11 +99,14 @@ async fn p15_no_overlap_between_a_writer_and_a_waiter_queued_before_the_restart(
 async fn p15_no_overlap_after_restoring_a_snapshot_from_before_the_acquire() {
     assert_grace_ends_overlap(SHORT, async |first, second| {
         let mut server = Server::start();
-        let first = first.connect(bare(server.url())).await.unwrap();
+        let link = Proxy::in_front_of(server.port);
+        let first = first.flush_timeout(Duration::ZERO);
+        let first = first.connect(bare(link.url())).await.unwrap();
         let lock = first.permits("k", 2, 3);
         lock.lock().await.unwrap().unlock().await.unwrap();
         server.command::<()>(&["SAVE"]);
         let guard = lock.lock().await.unwrap();
+        link.hold();
         server.restart();
         let second = second.connect_lazily(bare(server.url())).unwrap();
         overlaps(&guard, second.permits("k", 2, 3)).await
@@ -117,7 +123,8 @@ async fn p15_no_overlap_if_a_master_restarts_before_the_sentinels_notice() {
             down_after: Duration::from_secs(600),
             ..SentinelOptions::default()
         });
-        let first = first
+        let link = Proxy::in_front_of(deployment.servers[0].port);
+        let first = through(first, &link, &deployment.servers[0])
             .sentinel(deployment.urls().iter().map(bare), MASTER)
             .await
             .unwrap();
@@ -126,6 +133,7 @@ async fn p15_no_overlap_if_a_master_restarts_before_the_sentinels_notice() {
             .await
             .unwrap();
         let guard = first.writer("k").lock().await.unwrap();
+        link.hold();
         // Replication may leave a snapshot in the master's directory.
         deployment.servers[0].kill();
         let _ = std::fs::remove_file(deployment.servers[0].folder().join("dump.rdb"));
@@ -145,15 +153,8 @@ async fn p15_no_overlap_if_a_cluster_master_restarts() {
             node_timeout: Duration::from_secs(10),
             ..ClusterOptions::default()
         });
-        // The holder would otherwise notice the restart during those 2 seconds.
-        let (master, link) = (
-            cluster.nodes[1].port,
-            Proxy::in_front_of(cluster.nodes[1].port),
-        );
-        let proxy = link.port();
-        let map =
-            move |host: &str, port| (host.to_owned(), if port == master { proxy } else { port });
-        let first = first.address_map(map).flush_timeout(Duration::ZERO);
+        let link = Proxy::in_front_of(cluster.nodes[1].port);
+        let first = through(first, &link, &cluster.nodes[1]);
         let first = first.cluster([bare(cluster.nodes[0].url())]).await.unwrap();
         let second = second
             .cluster(cluster.urls().iter().map(bare))

@@ -7,7 +7,7 @@ use redlease::{Builder, Lock, LockGuard, Locker};
 use testkit::*;
 
 use crate::common::waiters::{each_kind, within};
-use crate::restart_grace::DAY;
+use crate::restart_grace::{DAY, through};
 
 /// With this TTL, nothing but the closed connection tells a holder of the restart.
 fn builder() -> Builder {
@@ -139,24 +139,12 @@ async fn a_server_that_its_load_balancer_admits_late() {
     .await;
 }
 
-/// Returns a builder that reaches the announced server through `link`.
-fn through(link: &Proxy, server: &Server) -> Builder {
-    let (announced, port) = (server.port, link.port());
-    let map = move |host: &str, other| {
-        (
-            host.to_owned(),
-            if other == announced { port } else { other },
-        )
-    };
-    builder().flush_timeout(Duration::ZERO).address_map(map)
-}
-
 #[tokio::test]
 async fn a_master_under_sentinel() {
     assert_only_the_default_prevents_overlaps(async |rival, delay| {
         let mut set = Sentinels::plain("save ''\nrepl-diskless-sync-delay 0", &[]);
         let link = Proxy::in_front_of(set.servers[0].port);
-        let holder = through(&link, &set.servers[0])
+        let holder = through(builder(), &link, &set.servers[0])
             .sentinel(set.urls(), MASTER)
             .await
             .unwrap();
@@ -184,7 +172,7 @@ async fn a_master_in_a_cluster() {
         });
         let prefix = format!("{{{}}}", cluster.key_at(1));
         let link = Proxy::in_front_of(cluster.nodes[1].port);
-        let holder = through(&link, &cluster.nodes[1]).prefix(&prefix);
+        let holder = through(builder(), &link, &cluster.nodes[1]).prefix(&prefix);
         let holder = holder.cluster([cluster.nodes[0].url()]).await.unwrap();
         let guards = hold(each_kind(&holder)).await;
         let rival = rival
