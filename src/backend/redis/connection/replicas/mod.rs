@@ -31,6 +31,7 @@ use crate::error::{Fault, RefusalReason, TooFewReplicas};
 use crate::telemetry::metrics::measurement::Measurement;
 use crate::telemetry::metrics::record;
 use crate::util::panic::catch_panic;
+use crate::util::task::yield_once;
 
 /// The timeout for `WAIT` is the command timeout divided by this number.
 const WAITS_PER_COMMAND_TIMEOUT: u32 = 4;
@@ -288,6 +289,9 @@ async fn serve_callers(
 ) {
     let mut callers = Vec::new();
     while requests.recv_many(&mut callers, usize::MAX).await > 0 {
+        // The reply to a batch wakes its callers one by one, so let the others join this `WAIT`.
+        yield_once().await;
+        callers.extend(std::iter::from_fn(|| requests.try_recv().ok()));
         callers.retain(|caller| !caller.result.is_closed());
         if callers.is_empty() {
             continue;
