@@ -134,8 +134,12 @@ impl Plan {
             _ if self.has_slow_replies() => false,
             // By the time the servers detect a failed master by themselves, most TTLs have expired.
             Engine::Cluster => self.faults == [Fault::Takeover],
-            Engine::Sentinel => self.faults == [Fault::Partition],
-            Engine::Server | Engine::Quorum => self.faults != [Fault::Lag],
+            // The defaults guard against a failover and a restart.
+            Engine::Sentinel => false,
+            Engine::Server | Engine::Quorum => self.faults.iter().any(|fault| {
+                let is_uncertain = matches!(fault, Fault::Lag | Fault::RestartEmpty);
+                fault.class() == Class::Unsafe && !fault.is_failover() && !is_uncertain
+            }),
         };
         is_certain && self.class() == Class::Unsafe
     }
@@ -277,6 +281,8 @@ mod tests {
         assert!(must("takeover", Engine::Cluster));
         assert!(!must("unsafe", Engine::Cluster));
         assert!(!must("lag", Engine::Quorum));
+        assert!(!must("restart-empty", Engine::Server));
+        assert!(!must("partition", Engine::Sentinel));
         assert!(!must("kill-master", Engine::Cluster));
         assert!(!must("mix", Engine::Server));
     }

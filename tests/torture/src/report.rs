@@ -214,8 +214,9 @@ impl Outcome {
             findings.min_holds
         );
         println!(
-            "overlaps (times a lock had two conflicting holders): {}",
-            findings.overlaps.len()
+            "overlaps (times a lock had two conflicting holders): {}, the longest for {} ms",
+            findings.overlaps.len(),
+            findings.longest_overlap / MS
         );
         println!(
             "locks that were lost before their holder released them: {}",

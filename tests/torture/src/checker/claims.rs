@@ -48,6 +48,8 @@ impl Checker<'_> {
                     ));
                 }
                 self.findings.overlaps.push(from);
+                let longest = &mut self.findings.longest_overlap;
+                *longest = (*longest).max(overlap_end - from);
             }
             present.push((until, weight, claim));
         }

@@ -37,6 +37,7 @@ pub struct Findings {
     pub violations: Vec<String>,
     /// The start time of each period in which two conflicting claims were certainly held.
     pub overlaps: Vec<u64>,
+    pub longest_overlap: u64,
     pub holds: usize,
     /// How many times a lock passed from one worker process to another.
     pub handovers: usize,
