@@ -74,7 +74,7 @@ pub async fn sentinel(operator: &mut Operator, set: &mut Sentinels) {
     operator
         .begin(
             "fail over with SENTINEL FAILOVER, without pausing writes",
-            Cost::Pause,
+            Cost::Restart,
         )
         .await;
     fail_over(set, first, &[]).await;
@@ -99,7 +99,7 @@ pub async fn sentinel(operator: &mut Operator, set: &mut Sentinels) {
     operator
         .begin(
             "fail over with CLIENT PAUSE and SENTINEL FAILOVER",
-            Cost::Pause,
+            Cost::Restart,
         )
         .await;
     let master = set.master();
@@ -112,7 +112,10 @@ pub async fn sentinel(operator: &mut Operator, set: &mut Sentinels) {
         return report_skip("SENTINEL FAILOVER COORDINATED needs Valkey 9");
     }
     operator
-        .begin("fail over with SENTINEL FAILOVER COORDINATED", Cost::Pause)
+        .begin(
+            "fail over with SENTINEL FAILOVER COORDINATED",
+            Cost::Restart,
+        )
         .await;
     fail_over(set, set.master(), &["COORDINATED"]).await;
     until("the old master has become a replica", || set.is_settled()).await;
@@ -153,7 +156,7 @@ pub async fn one_address(operator: &mut Operator, set: &mut Sentinels, address: 
     operator
         .begin(
             "fail over with CLIENT PAUSE, SENTINEL FAILOVER and CLIENT KILL",
-            Cost::Pause,
+            Cost::Restart,
         )
         .await;
     let master = &set.servers[next];
@@ -196,7 +199,7 @@ pub async fn cluster(operator: &mut Operator, cluster: &mut Cluster, configurati
     let replicas = cluster.replicas_of(added);
     operator.check("the new master has two replicas", replicas.len() == 2);
     operator
-        .begin("move slots to the new master", Cost::Pause)
+        .begin("move slots to the new master", Cost::Restart)
         .await;
     for slot in FIRST_SLOTS {
         let from = cluster.master_of_slot(slot);
@@ -223,7 +226,7 @@ async fn promote_node(
     other: usize,
 ) {
     operator
-        .begin("fail over with CLUSTER FAILOVER", Cost::Pause)
+        .begin("fail over with CLUSTER FAILOVER", Cost::Restart)
         .await;
     let old = &cluster.nodes[cluster.master_of_slot(slot)];
     let (new, other) = (&cluster.nodes[replica], &cluster.nodes[other]);

@@ -13,7 +13,8 @@ use crate::history::MS;
 pub enum Cost {
     /// Locks stall for up to 3 s.
     Pause,
-    /// Locks stall for up to 4 s because their master restarts.
+    /// Locks stall for up to 7 s, because their master restarts or is replaced by a server that has
+    /// just started.
     Restart,
     /// The old master briefly keeps serving clients. Locks that it grants are lost and can get a
     /// second holder, its commits are lost, and locks that it releases stay held for a TTL.
@@ -122,7 +123,8 @@ impl Cost {
     fn longest_stall(self) -> u64 {
         let seconds = match self {
             Self::Pause => 3,
-            Self::Restart => 4,
+            // A pause plus the default grace period in a cluster.
+            Self::Restart => 3 + 4,
             // A pause plus a TTL.
             Self::FreshLeases => 3 + 10,
             // One second of downtime, a grace period of up to 12 s, and a waiter's next attempt.
