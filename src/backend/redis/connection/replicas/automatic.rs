@@ -187,7 +187,8 @@ impl Automatic {
             return;
         }
         if replication.is_listed {
-            self.cannot_wait(connection, "its INFO reports no replication backlog");
+            let why = "its INFO reports no replication backlog, and wait_for_replicas is not set";
+            self.cannot_wait(connection, why);
             return;
         }
         let is_new = self.opened.elapsed() < LOOK_EVERY;

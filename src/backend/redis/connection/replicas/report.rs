@@ -67,7 +67,7 @@ impl Reports {
                 %server,
                 cause,
                 "redis has replicas, but locks cannot wait for them, so a failover could give a \
-                 lock two holders: allow the WAIT command, or set wait_for_replicas to 0"
+                 lock two holders: fix the cause, or accept that by setting wait_for_replicas to 0"
             );
         });
     }
