@@ -837,7 +837,8 @@ impl LockGuard {
     ///   [`Builder::command_timeout`](crate::Builder::command_timeout), or is temporarily unable to
     ///   accept writes. **The pipeline may or may not have run**, but it will not run later. To
     ///   retry it, first check whether it ran, or make it idempotent (for example, use `SET` rather
-    ///   than `INCR`). You also get this error if the replies exceed 32 MB (the `client-output-buffer-limit pubsub` setting).
+    ///   than `INCR`). You also get this error if the replies exceed 32 MB (the
+    ///   `client-output-buffer-limit pubsub` setting).
     /// * [`Error::Pipeline`] if the pipeline ran, but one of its commands failed or the replies
     ///   could not be converted to `T`. The error's [`source()`](std::error::Error::source) is the
     ///   `redis::RedisError`.

@@ -50,6 +50,7 @@ const MAX_RESTART_GRACE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// | [`fencing_counter_ttl`](Self::fencing_counter_ttl) | 1 h | how long Redis remembers a lock's latest fencing token |
 /// | [`restart_grace`](Self::restart_grace) | 2 s, best effort | how long to wait before acquiring locks on a restarted server |
 /// | [`wait_for_replicas`](Self::wait_for_replicas) | one if there is one, best effort | how many replicas must confirm a lock before it is considered held |
+/// | [`allow_eviction`](Self::allow_eviction) | `false` | whether to accept a server whose policy evicts held locks |
 /// | `root_certificates` | the system's | the certificate authorities to trust for [TLS](crate::guide::deployments#tls) |
 /// | `client_certificate`, `client_certificate_from` | none | the client certificate for mutual TLS |
 /// | `certificate_name` | the host | the name to expect in the TLS certificate when connecting to an IP address |
@@ -335,10 +336,10 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// With a `count` above zero, connecting fails with [`Error::Refused`] if `WAIT` is not allowed by the user's ACL, the
-    /// server or a proxy, or if a proxy is found to fake its reply. Having too few replicas does
-    /// not make connecting fail. Such a count cannot be used with a quorum, where connecting fails
-    /// with [`Error::Invalid`].
+    /// With a `count` above zero, connecting fails with [`Error::Refused`] if `WAIT` is not allowed
+    /// by the user's ACL, the server or a proxy, or if a proxy is found to fake its reply. Having
+    /// too few replicas does not make connecting fail. Such a count cannot be used with a quorum,
+    /// where connecting fails with [`Error::Invalid`].
     ///
     /// # Examples
     ///
@@ -383,7 +384,8 @@ impl Builder {
     /// [promise P15](crate::guide::promises)). Without this setting, a locker only [waits for 2
     /// seconds](crate::guide::production#what-the-defaults-do), which is enough for holders that
     /// can reach the server to notice their loss. [`Duration::ZERO`] turns that off too, which is
-    /// useful [in tests](crate::guide::testing#with-a-real-redis). The rest of this page is about other values.
+    /// useful [in tests](crate::guide::testing#with-a-real-redis). What follows applies to
+    /// values above zero.
     ///
     /// Set `longest_ttl` to the longest [TTL](crate::Lock::ttl) used by any process that shares the
     /// locks, and enable the setting in all of those processes. The default TTL is 10 seconds.
