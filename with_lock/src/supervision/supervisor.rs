@@ -43,9 +43,11 @@ pub(crate) struct Supervisor<'a> {
     signals: &'a mut Signals,
     lease: Lease,
     next_heartbeat: Instant,
+    /// The last heartbeat that was sent under the lock.
+    last_held: Heartbeat,
     /// How long the job has to clean up, or zero if we are not terminating it.
     grace: Duration,
-    /// Whether that time ends early if the lease expires, because it began under the lock.
+    /// Whether that time ends with the lease, because it began under the lock.
     ends_with_lease: bool,
     /// When the job could first act on `SIGTERM`. The scans before that do not count against its
     /// time to clean up.
@@ -76,6 +78,7 @@ impl<'a> Supervisor<'a> {
             signals,
             lease,
             next_heartbeat: Instant::now(),
+            last_held: Heartbeat::new(guard, lease.ttl, Duration::ZERO),
             grace: Duration::ZERO,
             ends_with_lease: false,
             grace_start: None,
@@ -196,12 +199,12 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`, or when the lease
-    /// expires. Returns "terminated" or "killed", for use in a message.
+    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`, or at the end of
+    /// the lease. Returns "terminated" or "killed", for use in a message.
     pub(crate) async fn stop(&mut self, mut grace: Duration) -> &'static str {
         self.ends_with_lease = !self.guard.is_lost();
-        if self.has_expired() {
-            grace = self.lease.grace;
+        if let Some(left) = self.rest_of_lost_lease() {
+            grace = grace.min(left).max(self.lease.grace);
         }
         // The key expires in a moment, so there is no time for a `SIGTERM` that the job could not
         // act on anyway.
@@ -246,24 +249,31 @@ impl<'a> Supervisor<'a> {
         self.guard.lost_reason() == Some(LostReason::Expired)
     }
 
-    fn is_cut_short(&self) -> bool {
-        self.ends_with_lease && self.has_expired()
+    /// If the lock is lost, returns how much longer its lease would have lasted. After a restart,
+    /// `restart_grace` keeps the next holder waiting for at least that long.
+    fn rest_of_lost_lease(&self) -> Option<Duration> {
+        self.guard.is_lost().then(|| match self.has_expired() {
+            true => Duration::ZERO,
+            false => self.last_held.lease_left(),
+        })
+    }
+
+    /// Returns the time left to clean up, if a loss during the clean-up has limited it.
+    fn limit_after_loss(&self) -> Option<Duration> {
+        self.rest_of_lost_lease().filter(|_| self.ends_with_lease)
     }
 
     /// Like [`Self::wait_for_all`], but gives up if the job's time to clean up is cut short.
     async fn wait_within_lease(&mut self) {
         let lost = self.guard.lost();
-        loop {
-            // Read this first, so that an expiry right after the check below still wakes us.
-            let was_held = !self.guard.is_lost();
-            if self.job.has_ended() || self.is_cut_short() {
-                return;
-            }
+        while !self.job.has_ended() && self.limit_after_loss().is_none() {
             tokio::select! {
-                () = lost.cancelled(), if was_held => {}
+                () = lost.cancelled(), if self.ends_with_lease => {}
                 () = self.handle_next_event() => {}
             }
         }
+        let limit = self.limit_after_loss().unwrap_or_default();
+        let _ = timeout(limit, self.wait_for_all()).await;
     }
 
     async fn wait_for_all(&mut self) {
@@ -343,12 +353,9 @@ impl<'a> Supervisor<'a> {
 
     fn heartbeat(&self) -> Heartbeat {
         let used = self.grace_start.map(|start| start.elapsed());
-        let grace_left = if self.is_cut_short() {
-            Duration::ZERO
-        } else {
-            self.grace.saturating_sub(used.unwrap_or_default())
-        };
-        Heartbeat::new(self.guard, self.lease.ttl, grace_left)
+        let grace_left = self.grace.saturating_sub(used.unwrap_or_default());
+        let limit = self.limit_after_loss().unwrap_or(Duration::MAX);
+        Heartbeat::new(self.guard, self.lease.ttl, grace_left.min(limit))
     }
 
     /// Returns a function for a scan to call, which keeps sending heartbeats.
@@ -378,6 +385,9 @@ impl<'a> Supervisor<'a> {
     /// Sends a heartbeat with all the time that the job may have now, and returns it.
     fn grant_time(&mut self) -> Heartbeat {
         let heartbeat = self.heartbeat();
+        if let Heartbeat::Held { .. } = heartbeat {
+            self.last_held = heartbeat;
+        }
         self.sign_of_life = heartbeat.without_new_time(self.lease.ttl);
         self.job.send_heartbeat(heartbeat);
         heartbeat

@@ -161,6 +161,31 @@ fn p1_a_job_that_is_cut_off_is_gone_before_the_lock_is_free() {
 }
 
 #[test]
+fn p15_after_an_empty_restart_a_job_is_gone_before_a_short_restart_grace_ends() {
+    // With `--max-hold`, the job is already cleaning up when the server restarts.
+    let cases = [("", "step"), ("--max-hold 1s", "asked")];
+    thread::scope(|scope| {
+        for (option, awaited) in cases {
+            scope.spawn(move || {
+                let options = format!("--ttl 6s --grace 1h {option}");
+                let query = "?restart_grace=6s";
+                let mut scene = Scene::with_query(&options, query, "trap 'echo asked >>log' TERM");
+                eventually_blocking("the job is ready", || scene.count(awaited) > 0);
+                scene.server.restart();
+                let mut next = with_lock(&scene.server, "--ttl 6s job -c");
+                next.env("REDIS_URL", bare(scene.server.url()) + query);
+                next.arg("echo next >>log")
+                    .current_dir(scene.server.folder());
+                assert_eq!(end_of(&mut next).code, Some(0));
+                scene.assert_no_late_steps();
+                assert_eq!(scene.count("asked"), 1, "the job should get to clean up");
+                scene.assert_lost();
+            });
+        }
+    });
+}
+
+#[test]
 fn p1_a_job_that_is_cut_off_cleans_up_while_it_has_the_lock() {
     let scene = Scene::start("--ttl 3s --grace 1h", TIDY);
     scene.link.hold();
