@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use redlease::Builder;
 
+use crate::engine::Engine;
 use crate::faults::{Class, Fault};
 use crate::primitive::LONGEST_TTL;
 
@@ -13,6 +14,9 @@ pub const REPLICAS: u16 = 2;
 /// An upper bound on a server's grace period. Its uptime is reported in whole seconds, and the
 /// first second does not count.
 pub const PAST_GRACE: Duration = Duration::from_millis(3100);
+/// The wait for a server that has just started, without `restart_grace`.
+const DEFAULT_GRACE: Duration = Duration::from_secs(2);
+const DEFAULT_CLUSTER_GRACE: Duration = Duration::from_secs(4);
 
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub struct Protection {
@@ -53,6 +57,18 @@ impl Protection {
             Class::Safe
         } else {
             fault.class()
+        }
+    }
+
+    /// Returns how long a worker may wait for a young server after the fault.
+    pub fn grace_after(self, fault: Fault, engine: Engine) -> Duration {
+        // No server lives long enough in a run to be sure that the default does not apply to it.
+        let is_promotion = fault.is_failover() || fault == Fault::ClusterFailover;
+        match engine {
+            _ if self.restart_grace && fault.starts_a_master() => PAST_GRACE,
+            _ if self.restart_grace || !(fault.starts_a_master() || is_promotion) => Duration::ZERO,
+            Engine::Cluster => DEFAULT_CLUSTER_GRACE,
+            _ => DEFAULT_GRACE,
         }
     }
 

@@ -77,6 +77,7 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     let mut releases = Releases::prepare(plan, &ports).await?;
     let workers = Workers::start(plan, ports, socket, &history)?;
     let target = Target {
+        engine: plan.engine,
         nodes,
         replicas: replicas.map(tokio::sync::Mutex::new),
         deployment: deployment.map(tokio::sync::Mutex::new),

@@ -8,11 +8,12 @@ use testkit::{Launch, Mode, Network, Proxy};
 use tokio::sync::MutexGuard;
 
 use crate::deployment::{Deployment, Side};
+use crate::engine::Engine;
 use crate::failover::Replicas;
 use crate::faults::{Class, Fault, Kind};
 use crate::history::{Disturbance, History, Record, now};
 use crate::links::Links;
-use crate::protection::{PAST_GRACE, Protection};
+use crate::protection::Protection;
 use crate::server::Server;
 use crate::slow_replies::outlast_leases;
 use crate::workers::Workers;
@@ -31,6 +32,7 @@ pub struct Node {
 }
 
 pub struct Target {
+    pub engine: Engine,
     /// Independent servers.
     pub nodes: Vec<Node>,
     /// The single server's replicas, if it has any.
@@ -122,9 +124,10 @@ impl Target {
             }
             None => self.inject(fault, &scope, &mut random).await?,
         }
-        if self.protection.restart_grace && fault.starts_a_master() {
-            // The fault counts as active until the server is allowed to grant locks again.
-            tokio::time::sleep(PAST_GRACE).await;
+        // The fault counts as active until the server is allowed to grant locks again.
+        let grace = self.protection.grace_after(fault, self.engine);
+        if !grace.is_zero() {
+            tokio::time::sleep(grace).await;
         }
         self.record(fault, &scope, from);
         Ok(())
