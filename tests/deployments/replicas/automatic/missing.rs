@@ -199,6 +199,11 @@ async fn p13_a_witness_counts_although_connecting_takes_longer_than_a_command() 
     pair.replica.kill();
     let guard = locker.mutex("key").lock().await.unwrap();
     guard.renew().await.unwrap();
+
+    // The word of a witness holds for a second, so the commit needs a new one.
+    sleep(Duration::from_millis(1100)).await;
+    let pipeline = redis::pipe().incr("count", 1).clone();
+    assert_matches!(guard.commit(&pipeline).await, Ok((1_u64,)));
 }
 
 #[tokio::test]

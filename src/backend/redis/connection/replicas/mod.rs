@@ -70,6 +70,10 @@ impl ReplicaWait {
     pub(crate) fn is_explicit(&self) -> bool {
         matches!(self, Self::Explicit(_))
     }
+
+    pub(crate) fn is_asking_witness(&self) -> bool {
+        matches!(self, Self::Automatic(automatic) if automatic.is_asking_witness())
+    }
 }
 
 /// How many replicas must confirm a write, and how quickly.
@@ -130,13 +134,14 @@ impl Connection {
         tokio::select! {
             biased;
             outcome = self.join_next_wait(required, WaitLimit::CommandTimeout) => outcome,
-            () = self.health.timed_out(requested_at, deadline) => Err(match &self.replicas {
+            () = self.health.timed_out(requested_at, deadline) => Err(
                 // The server has replied, so it must not be reported as silent.
-                ReplicaWait::Automatic(automatic) if automatic.is_asking_witness() => {
+                if self.replicas.is_asking_witness() {
                     self.unconfirmed(TooFewReplicas::NoWitness)
+                } else {
+                    self.health.give_up(before)
                 }
-                _ => self.health.give_up(before),
-            }),
+            ),
         }
     }
 
