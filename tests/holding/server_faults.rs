@@ -4,7 +4,7 @@ use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use redlease::{Error, LockGuard, Locker};
-use testkit::{DEADLINE, Server, eventually, report_skip, unique_key, until_released};
+use testkit::{DEADLINE, Server, eventually, unique_key, until_released};
 use tokio::time::timeout;
 
 /// Long enough to outlast any of the faults, even on a slow machine.
@@ -197,8 +197,8 @@ async fn p13_a_dead_server_is_reported_as_unavailable_not_taken() {
 
 #[tokio::test]
 async fn p13_a_loading_server_is_waited_for() {
-    if !Server::start().has_parameter("loading-process-events-interval-bytes") {
-        return report_skip("the server cannot be made to load slowly");
+    if !Server::start().can_load_slowly() {
+        return;
     }
     // The server replies after every key, so that we can reconnect before it has finished loading.
     // There are few keys, because each delay takes several milliseconds longer on a busy machine.

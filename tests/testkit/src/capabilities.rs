@@ -62,6 +62,16 @@ impl Server {
         !values.is_empty()
     }
 
+    /// Returns whether the server can be made to load its data slowly while it keeps replying, and
+    /// reports a skip if it cannot.
+    pub fn can_load_slowly(&self) -> bool {
+        let can = self.has_parameter("loading-process-events-interval-bytes");
+        if !can {
+            report_skip("the server cannot be made to load slowly");
+        }
+        can
+    }
+
     /// Returns whether the server can pause only writes, and reports a skip if it cannot.
     pub fn can_pause_writes(&self) -> bool {
         let can = self.query::<()>(&["CLIENT", "PAUSE", "0", "WRITE"]).is_ok();

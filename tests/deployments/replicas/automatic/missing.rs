@@ -43,6 +43,9 @@ async fn p13_locks_work_while_the_replica_is_cut_off() {
 
 #[tokio::test]
 async fn p13_locks_work_while_the_replica_is_loading() {
+    if !Server::start().can_load_slowly() {
+        return;
+    }
     assert_locks_work_after(async |pair| {
         pair.replica.kill();
         let fill = "for n = 1, 10000 do redis.call('SET', 'data' .. n, n) end";

@@ -104,6 +104,9 @@ async fn a_restart_without_the_append_only_file() {
 
 #[tokio::test]
 async fn a_server_that_loads_for_longer_than_the_grace_period() {
+    if !Server::start().can_load_slowly() {
+        return;
+    }
     let slow = "key-load-delay 1000\nloading-process-events-interval-bytes 1024";
     let fill = |server: &Server| {
         let script = "for n = 1, 3000 do redis.call('SET', 'data' .. n, n) end";
