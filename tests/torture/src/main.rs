@@ -232,7 +232,7 @@ mod tests {
             engine: Engine::Quorum,
             primitives: vec![Primitive::All, Primitive::Permits],
             protection: Protection {
-                replicas: 2,
+                replicas: Some(2),
                 restart_grace: true,
             },
             short_timeout: true,

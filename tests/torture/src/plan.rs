@@ -68,7 +68,7 @@ impl Plan {
 
     /// Sets the workers' protection options.
     pub fn protected_by(mut self, protection: Protection) -> Result<Self, String> {
-        if protection.replicas > 0 && self.engine == Engine::Quorum {
+        if protection.requires_replicas() && self.engine == Engine::Quorum {
             return Err(
                 "--replicas cannot be used with a quorum, whose servers have no \
                  replicas"
@@ -109,7 +109,7 @@ impl Plan {
     /// Returns `true` if the plan uses a single server that needs replicas.
     pub fn needs_replicas(&self) -> bool {
         let fails_over = self.faults.iter().any(|fault| fault.is_failover());
-        self.engine == Engine::Server && (fails_over || self.protection.replicas > 0)
+        self.engine == Engine::Server && (fails_over || self.protection.requires_replicas())
     }
 
     /// Returns `true` if Redis loses keys during the run, whether or not an option protects against
@@ -255,7 +255,7 @@ mod tests {
     fn a_protection_option_only_makes_the_faults_it_covers_safe() {
         let is_safe = |title, engine, replicas, restart_grace| {
             let protection = Protection {
-                replicas,
+                replicas: Some(replicas),
                 restart_grace,
             };
             let plan = Plan::new(title, engine, 1).unwrap();

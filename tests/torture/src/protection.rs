@@ -29,9 +29,11 @@ pub struct Protection {
     ///
     /// Prefer 1, which checks more: the new master can grant locks right away. With 2, it has to
     /// wait until the old master has rejoined as a replica.
-    #[arg(long, default_value_t = 0, value_name = "COUNT",
+    ///
+    /// 0 also turns off the default wait for one replica.
+    #[arg(long, value_name = "COUNT",
           value_parser = clap::value_parser!(u16).range(..=i64::from(REPLICAS)))]
-    pub replicas: u16,
+    pub replicas: Option<u16>,
 
     /// Do not lock on a restarted server until the longest TTL has elapsed (sets `restart_grace`)
     ///
@@ -41,15 +43,19 @@ pub struct Protection {
 }
 
 impl Protection {
+    pub fn requires_replicas(self) -> bool {
+        matches!(self.replicas, Some(1..))
+    }
+
     /// Returns the class of a fault when these options are enabled.
     pub fn class_of(self, fault: Fault) -> Class {
         let is_covered = match fault {
             Fault::Partition | Fault::CutOff | Fault::KillMaster | Fault::FreezeMaster => {
-                self.replicas > 0
+                self.requires_replicas()
             }
             // The old master stays up, and the replica that was not promoted still confirms its
             // writes.
-            Fault::SentinelFailover | Fault::Takeover => self.replicas == REPLICAS,
+            Fault::SentinelFailover | Fault::Takeover => self.replicas == Some(REPLICAS),
             Fault::RestartEmpty => self.restart_grace,
             _ => false,
         };
@@ -73,8 +79,8 @@ impl Protection {
     }
 
     pub fn apply(self, mut builder: Builder) -> Builder {
-        if self.replicas > 0 {
-            builder = builder.wait_for_replicas(self.replicas.into());
+        if let Some(count) = self.replicas {
+            builder = builder.wait_for_replicas(count.into());
         }
         if self.restart_grace {
             builder = builder.ttl(LONGEST_TTL).restart_grace(LONGEST_TTL);
@@ -84,7 +90,7 @@ impl Protection {
 
     /// Returns the options as command-line arguments.
     pub fn to_args(self) -> Vec<String> {
-        let replicas = (self.replicas > 0).then(|| format!("--replicas={}", self.replicas));
+        let replicas = self.replicas.map(|count| format!("--replicas={count}"));
         let grace = self.restart_grace.then(|| "--restart-grace".to_owned());
         replicas.into_iter().chain(grace).collect()
     }

@@ -549,7 +549,7 @@ mod tests {
     #[test]
     fn a_covered_run_needs_a_fault_during_a_hold_and_enough_holds_afterwards() {
         let protection = Protection {
-            replicas: 1,
+            replicas: Some(1),
             ..Protection::default()
         };
         let plan = plan("partition").protected_by(protection).unwrap();
