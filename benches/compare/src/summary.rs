@@ -201,8 +201,8 @@ acquire it again, which is faster, but can starve the others.";
 
 const BUILD_COST: &str = "\
 redlease's backends are compiled once, with the library, and not each time you rebuild your own crate. In a \
-release build with Rust 1.95, the README's async program generates about 24,000 lines of LLVM IR, and the \
-blocking one 2,000. The library has 1.5 million, so the first release build takes a few minutes of CPU time. \
+release build with Rust 1.100, the README's async program generates about 22,000 lines of LLVM IR, and the \
+blocking one 1,700. The library has 1.5 million, so the first release build takes a few minutes of CPU time. \
 `benches/build_cost/count.sh` in the repository prints these counts. The compiler needs about 1 GB of \
 memory, and the README's program takes 7 MB when stripped, compared with 1.4 MB for bare redis-rs.";
 
