@@ -135,5 +135,7 @@ fn params(names: &[&str], common_name: &str) -> CertificateParams {
 }
 
 fn key() -> KeyPair {
-    KeyPair::generate().expect("generating a key pair should succeed")
+    // The default curve, P-384, makes a handshake several times as slow.
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        .expect("generating a key pair should succeed")
 }
