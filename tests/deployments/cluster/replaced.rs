@@ -49,6 +49,7 @@ impl Connected {
         let map: HashMap<_, _> = ports().zip(addresses.iter().map(Proxy::port)).collect();
         let map = move |host: &str, port| (host.to_owned(), *map.get(&port).unwrap_or(&port));
         let locker = builder()
+            .restart_grace(Duration::ZERO)
             .address_map(map)
             .cluster([testkit::bare(name.url()) + url_options])
             .await;

@@ -101,6 +101,7 @@ impl Demoted {
         let builder = Locker::builder().command_timeout(DEADLINE).ttl(DAY);
         let reader = builder
             .clone()
+            .restart_grace(Duration::ZERO)
             .connect(testkit::bare(address.url()) + url_options)
             .await;
         let reader = reader.unwrap();
