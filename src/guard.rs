@@ -838,7 +838,8 @@ impl LockGuard {
     ///   accept writes. **The pipeline may or may not have run**, but it will not run later. To
     ///   retry it, first check whether it ran, or make it idempotent (for example, use `SET` rather
     ///   than `INCR`). You also get this error if the replies exceed 32 MB (the
-    ///   `client-output-buffer-limit pubsub` setting).
+    ///   `client-output-buffer-limit pubsub` setting). While the master's replicas are missing, the
+    ///   error can take 5 seconds longer.
     /// * [`Error::Pipeline`] if the pipeline ran, but one of its commands failed or the replies
     ///   could not be converted to `T`. The error's [`source()`](std::error::Error::source) is the
     ///   `redis::RedisError`.
