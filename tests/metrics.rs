@@ -656,3 +656,22 @@ fn an_abandoned_wait_does_not_keep_the_name_of_its_lock() {
     let kept = allocations.bytes_current;
     assert!(kept < 2 * NAME_BYTES as i64, "{kept} bytes were kept");
 }
+
+#[tokio::test]
+async fn replicas_only_count_as_failing_if_the_master_has_had_one() {
+    let _serial = serial().await;
+    let series = |replicas| format!("redlease_unreplicated_total{{replicas=\"{replicas}\"}}");
+    let cluster = Cluster::three_masters();
+    let master = &cluster.nodes[0];
+    redis::cmd("SYNC").exec(&mut master.client()).ok();
+    for (replicas, other) in [("failing", "gone"), ("gone", "failing")] {
+        let before = [replicas, other].map(|it| metric_value(&series(it)));
+        let locker = Locker::cluster(cluster.urls()).await.unwrap();
+        let lock = locker.mutex(cluster.key_at(0));
+        lock.run(async |_| ()).await.unwrap();
+        assert!(metric_value(&series(replicas)) > before[0], "{replicas}");
+        assert_eq!(metric_value(&series(other)), before[1], "{other}");
+        // Like an atomic slot migration, this leaves a backlog but no other trace of a replica.
+        master.command::<()>(&["CONFIG", "RESETSTAT"]);
+    }
+}

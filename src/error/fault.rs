@@ -207,7 +207,7 @@ impl Fault {
 }
 
 /// The error for a write that too few replicas confirmed.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum TooFewReplicas {
     #[error("only {confirmed} of {required} replicas confirmed within {timeout:?}")]
     Count {
@@ -215,8 +215,10 @@ pub(crate) enum TooFewReplicas {
         required: u32,
         timeout: Duration,
     },
-    #[error("no replica confirmed, and we could not verify that the server is still the master")]
-    NoWitness,
+    #[error(
+        "no replica confirmed, and we could not verify that the server is still the master: {0}"
+    )]
+    NoWitness(String),
 }
 
 /// Returns `true` if the error is a reply from the server or a proxy.

@@ -225,3 +225,10 @@ pub async fn until_only_fences_are_left(server: &Server) -> usize {
     }
     left.len()
 }
+
+/// Advances the current runtime's clock. The watchdog and the servers do not notice.
+pub async fn skip_time(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
+}

@@ -10,6 +10,8 @@ use crate::common::rules::{KEY, refused, rule, set_acl_rule, url_of_ann};
 
 const CANNOT_WAIT: &str = "event=\"cannot_wait_for_replicas\"";
 const NO_REPLICA: &str = "event=\"no_replica\"";
+const ENDED: &str = "event=\"no_replica_ended\"";
+const LONG_GAP: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn a_user_without_wait_keeps_working_with_one_warning() {
@@ -49,25 +51,28 @@ async fn a_user_without_wait_gets_no_warning_if_there_is_no_replica() {
 
 #[tokio::test]
 #[ignore = "extended: long real-time wait"]
-async fn a_missing_replica_is_logged_once_after_30_seconds() {
+async fn each_loss_of_the_replica_is_logged_after_30_seconds_and_so_is_its_end() {
     logs::capture();
-    let mut set = Replicated::start(1);
-    let name = format!("127.0.0.1:{}", set.servers[0].port);
-    let lock = Locker::connect(set.servers[0].url())
-        .await
-        .unwrap()
-        .mutex("k");
-    let began = Instant::now();
-    set.servers[1].kill();
-    while began.elapsed() < Duration::from_secs(36) {
-        lock.run(async |_| ()).await.unwrap();
-        let is_logged = logs::count(&name, NO_REPLICA) > 0;
-        assert!(!is_logged || began.elapsed() >= Duration::from_secs(30));
-        tokio::time::sleep(Duration::from_millis(200)).await;
+    let set = Replicated::start(1);
+    let (master, replica) = (&set.servers[0], &set.servers[1]);
+    let name = format!("127.0.0.1:{}", master.port);
+    let lock = Locker::connect(master.url()).await.unwrap().mutex("k");
+    let time_until = async |event, count| {
+        let began = Instant::now();
+        while logs::count(&name, event) < count {
+            assert!(began.elapsed() < 2 * LONG_GAP, "{event} should be logged");
+            lock.run(async |_| ()).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        began.elapsed()
+    };
+    for episode in 1..=2 {
+        replica.promote();
+        assert!(time_until(NO_REPLICA, episode).await >= LONG_GAP - Duration::from_secs(1));
+        replica.replicate(master);
+        time_until(ENDED, episode).await;
     }
     let lines = logs::server_lines(&name, NO_REPLICA);
-    assert!(
-        matches!(&lines[..], [line] if line.contains("replicas=\"gone\"")),
-        "{lines:?}"
-    );
+    assert_eq!((lines.len(), logs::count(&name, ENDED)), (2, 2));
+    assert!(lines[0].contains("replicas=\"gone\""), "{lines:?}");
 }

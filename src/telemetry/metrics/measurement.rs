@@ -67,9 +67,9 @@ pub(crate) enum Problem {
 /// Why no replica confirms.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum MissingReplicas {
-    /// One is connected, or sentinels or a cluster rely on there being one.
+    /// One is connected, or there has been one that sentinels or a cluster rely on.
     Failing,
-    /// The last one has disconnected from a single server, and may have been removed on purpose.
+    /// The last one may have been removed on purpose, or there may never have been one.
     Gone,
 }
 

@@ -131,7 +131,7 @@ fn describe() {
         counter(SHORTFALLS, "Writes confirmed by too few replicas");
         counter(
             UNREPLICATED,
-            "Decisions to continue without a replica, by the state of the replicas",
+            "Seconds in which locks continued without a replica, by the state of the replicas",
         );
         counter(
             SERVER_FAILURES,

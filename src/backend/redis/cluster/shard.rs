@@ -1,10 +1,9 @@
 //! `Shard`, the connection endpoint for a server announced by a cluster.
 
-use std::future::ready;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use redis::{ConnectionInfo, Value};
 use tokio::time::Instant;
 
@@ -15,6 +14,7 @@ use crate::backend::redis::cluster::map::Address;
 use crate::backend::redis::cluster::members::Members;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{is_rejection, server_error};
+use crate::backend::redis::connection::info::Role;
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::pool::endpoint::{Endpoint, Monitors};
 use crate::backend::redis::router::ClusterServers;
@@ -90,15 +90,26 @@ impl Endpoint for Shard {
 impl Monitors for Shard {
     /// A master that is cut off only refuses writes after `cluster-node-timeout`, so check that we are
     /// not cut off with it. It counts towards the half itself.
-    fn vouch_for<'a>(&'a self, _server: &'a str, deadline: Instant) -> BoxFuture<'a, bool> {
-        let Some(cluster) = self.cluster.upgrade() else {
-            return Box::pin(ready(false));
-        };
-        let answers = cluster.masters().into_iter().map(move |master| async move {
-            let ping = async { master.open(deadline).await?.ping(deadline).await };
-            ping.await.is_ok()
-        });
-        Box::pin(half_agree(answers.collect()))
+    fn vouch_for<'a>(
+        &'a self,
+        server: &'a Arc<str>,
+        timeout: Duration,
+    ) -> BackendFuture<'a, std::time::Instant> {
+        Box::pin(async move {
+            let no = || Fault::no_reply(server, "fewer than half of the cluster's masters answer");
+            let cluster = self.cluster.upgrade().ok_or_else(no)?;
+            // Nothing else tells us of changes to the masters that have none of our locks (N1).
+            let mut changes = cluster.changes();
+            cluster.refresh();
+            let _ = tokio::time::timeout(timeout, changes.changed()).await;
+            let (asked, deadline) = (std::time::Instant::now(), Instant::now() + timeout);
+            let answers = cluster.masters().into_iter().map(|master| async move {
+                let role = async { master.open(deadline).await?.fetch_role(deadline).await };
+                matches!(role.await, Ok(Some(Role::Master)))
+            });
+            let is_agreed = half_agree(answers.collect()).await;
+            is_agreed.then_some(asked).ok_or_else(no)
+        })
     }
 }
 

@@ -18,15 +18,16 @@ impl Connection {
     /// `restarted` is the latest time at which it may have started from persisted data. This is 0 if
     /// it is known to have started empty, or if it does not report its uptime.
     pub(crate) fn data_age(&self) -> [u64; 2] {
-        let uptime = self.info.uptime.filter(|_| self.info.may_have_old_data);
-        let restarted = uptime.map_or(0, |uptime| {
-            // The reported uptime can be up to one second too high.
-            let uptime = u64::try_from(uptime).unwrap_or(0).saturating_sub(1);
-            self.inspected_at
-                .saturating_sub(uptime.saturating_mul(MICROS_PER_SECOND))
-        });
+        let restarted = self.info().restored_by.unwrap_or(0);
         [self.opened_at, restarted.min(self.opened_at)]
     }
+}
+
+/// Returns the latest time at which a server can have started, if it has just reported `uptime`.
+pub(super) fn latest_start(uptime: i64) -> u64 {
+    // The reported uptime can be up to one second too high.
+    let uptime = u64::try_from(uptime).unwrap_or(0).saturating_sub(1);
+    wall_clock().saturating_sub(uptime.saturating_mul(MICROS_PER_SECOND))
 }
 
 /// Returns the current time in microseconds, on the same scale as fencing tokens.

@@ -1,23 +1,20 @@
 //! `ServerInfo`, which is what a server reports about itself in `INFO` and `TIME`.
-//!
-//! A connection for locks reads it once, in the same round trip that enables pushes. Over RESP2 it is
-//! not read, because that may be a proxy which closes the connection on an unknown command. Whatever
-//! a server does not reveal is assumed to be harmless.
+
+use std::time::Duration;
 
 use redis::InfoDict;
-use tokio::time::Instant;
 
-use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_rejection;
+use crate::backend::redis::connection::data_age::latest_start;
 use crate::backend::redis::connection::server_time::ClockError;
-use crate::error::Fault;
 
+/// No grant relies on an older answer.
+pub(super) const MAX_INFO_AGE: Duration = Duration::from_secs(60);
 const RUN_ID_LENGTH: usize = 40;
 /// The role of a KeyDB server that replicates another server while it accepts writes itself.
-pub(crate) const ACTIVE_REPLICA: &str = "active-replica";
+const ACTIVE_REPLICA: &str = "active-replica";
 
 /// The parts of `INFO` that matter for locks.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ServerInfo {
     /// The random ID that the server generated at startup.
     pub(crate) run_id: Option<String>,
@@ -25,36 +22,65 @@ pub(crate) struct ServerInfo {
     pub(crate) uptime: Option<i64>,
     pub(crate) is_loading: bool,
     pub(crate) is_cluster_node: bool,
-    /// Whether the server may have started from persisted data.
-    pub(crate) may_have_old_data: bool,
+    /// If the server may have started from persisted data, [when](latest_start) it did.
+    pub(crate) restored_by: Option<u64>,
     /// The `maxmemory-policy`, if the server may evict locks.
     pub(crate) eviction: Option<String>,
+    pub(crate) role: Option<Role>,
     pub(crate) is_writable_replica: bool,
-    pub(crate) replication: Replication,
-    /// Only set by [`Connection::inspect`].
+    pub(crate) replicas: Replicas,
+    /// Whether the server has sent its data to a replica or a backup, or has been a replica itself.
+    pub(crate) has_replicated: bool,
+    /// This comes from `TIME`.
     pub(crate) clock_error: Option<ClockError>,
 }
 
-/// What a master reports about its replicas.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Replication {
-    /// Whether the server keeps a backlog, which it starts when its first replica connects.
-    pub(crate) has_backlog: bool,
-    /// Whether a replica is connected, in any state.
-    pub(crate) is_listed: bool,
-    /// Whether a replica has loaded its data, and has reported to the master in the last two seconds.
-    pub(crate) is_online: bool,
-    /// Whether the server is a master with a backlog, which nothing follows any more.
-    pub(crate) is_abandoned: bool,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    Master,
+    Replica,
+    Sentinel,
 }
 
-impl Replication {
-    pub(crate) const ONLINE: Self = Self {
-        has_backlog: true,
-        is_listed: true,
-        is_online: true,
-        is_abandoned: false,
-    };
+impl Role {
+    /// Parses a role in `INFO`, `HELLO` or `ROLE`.
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        match name {
+            "master" => Some(Self::Master),
+            "slave" | "replica" | ACTIVE_REPLICA => Some(Self::Replica),
+            "sentinel" => Some(Self::Sentinel),
+            _ => None,
+        }
+    }
+}
+
+/// What a server reports about its replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Replicas {
+    /// The server has no backlog, which it would start for its first replica.
+    #[default]
+    None,
+    /// The server has a backlog, but no replica. It is abandoned if nothing else follows it either.
+    Unlisted { is_abandoned: bool },
+    /// A replica is connected, but it is loading its data or has gone silent.
+    Lagging,
+    /// A replica has loaded its data, and has reported to the master in the last two seconds.
+    Online,
+    /// A replica is connected to a server such as Kvrocks, which does not report on it as Redis does.
+    WithoutBacklog,
+    /// The server is a replica itself.
+    Demoted,
+}
+
+impl Replicas {
+    pub(super) fn is_listed(self) -> bool {
+        matches!(self, Self::Lagging | Self::Online)
+    }
+
+    /// Returns `true` if `WAIT` is worth trying.
+    pub(super) fn may_confirm(self) -> bool {
+        self == Self::Online
+    }
 
     fn parse(info: &InfoDict) -> Self {
         let number = |field: &str| info.get::<u64>(field);
@@ -68,70 +94,62 @@ impl Replication {
             has(line, "state=online") && is_loaded && (has(line, "lag=0") || has(line, "lag=1"))
         };
         let has_backlog = number("repl_backlog_active") == Some(1);
-        let is_master = info
-            .get::<String>("role")
-            .is_some_and(|role| role == "master");
-        Self {
-            has_backlog,
-            is_listed: !listed.is_empty(),
-            is_online: listed.iter().any(is_online),
-            is_abandoned: is_master && has_backlog && number("connected_slaves") == Some(0),
+        match (has_backlog, !listed.is_empty()) {
+            (false, false) => Self::None,
+            (false, true) => Self::WithoutBacklog,
+            (true, false) => Self::Unlisted {
+                is_abandoned: number("connected_slaves") == Some(0),
+            },
+            (true, true) if listed.iter().any(is_online) => Self::Online,
+            (true, true) => Self::Lagging,
         }
     }
 }
 
 impl ServerInfo {
-    fn parse(info: &InfoDict) -> Self {
+    /// Parses an answer that has just arrived.
+    pub(super) fn parse(info: &InfoDict) -> Self {
         let text = |field: &str| info.get::<String>(field);
         let is_zero = |field: &str| info.get(field) == Some(0);
+        let is_positive = |field: &str| info.get::<i64>(field) > Some(0);
         // A placeholder would make different servers look the same.
         let is_real = |id: &String| id.len() == RUN_ID_LENGTH && id.bytes().any(|c| c != b'0');
         let has_memory_limit = text("maxmemory").is_some_and(|limit| limit != "0");
         let evidence_of_data = ["rdb_last_load_keys_loaded", "aof_enabled", "loading"];
+        let may_have_old_data = !evidence_of_data.into_iter().all(is_zero);
+        let evidence_of_replica = ["sync_full", "sync_partial_ok", "second_repl_offset"];
+        let uptime = info.get("uptime_in_seconds");
+        let role = text("role").and_then(|name| Role::parse(&name));
+        let is_replica = role == Some(Role::Replica);
         Self {
             run_id: text("run_id").filter(is_real),
-            uptime: info.get("uptime_in_seconds"),
-            is_loading: info.get("loading") == Some(1),
-            is_cluster_node: info.get("cluster_enabled") == Some(1),
-            may_have_old_data: !evidence_of_data.into_iter().all(is_zero),
+            uptime,
+            is_loading: is_positive("loading"),
+            is_cluster_node: is_positive("cluster_enabled"),
+            restored_by: uptime.filter(|_| may_have_old_data).map(latest_start),
             eviction: text("maxmemory_policy")
                 .filter(|policy| has_memory_limit && policy != "noeviction"),
-            is_writable_replica: match text("role").as_deref() {
-                Some("slave") => is_zero("slave_read_only"),
-                role => role == Some(ACTIVE_REPLICA),
+            role,
+            is_writable_replica: (is_replica && is_zero("slave_read_only"))
+                || text("role").as_deref() == Some(ACTIVE_REPLICA),
+            replicas: match is_replica {
+                true => Replicas::Demoted,
+                false => Replicas::parse(info),
             },
-            replication: Replication::parse(info),
+            has_replicated: evidence_of_replica.into_iter().any(is_positive),
             clock_error: None,
         }
     }
-}
 
-impl Connection {
-    /// Asks the server about itself. Fails if it refuses.
-    pub(crate) async fn require_info(&self, deadline: Instant) -> Result<ServerInfo, Fault> {
-        let reply = self.request(&redis::cmd("INFO"), deadline).await?;
-        let info = redis::from_redis_value(reply);
-        Ok(info
-            .map(|info| ServerInfo::parse(&info))
-            .unwrap_or_default())
-    }
-
-    /// Like [`require_info`](Self::require_info), but a refusal just reveals nothing.
-    pub(crate) async fn fetch_info(&self, deadline: Instant) -> Result<ServerInfo, Fault> {
-        match self.require_info(deadline).await {
-            Err(fault) if is_rejection(&fault) => Ok(ServerInfo::default()),
-            outcome => outcome,
+    /// Returns what still holds after the server has refused to answer again. That must not make an
+    /// unsuitable server acceptable.
+    pub(super) fn without_news(&self) -> Self {
+        Self {
+            is_loading: false,
+            role: None,
+            replicas: Replicas::None,
+            ..self.clone()
         }
-    }
-
-    /// Like [`fetch_info`](Self::fetch_info), but also reads the server's clock.
-    pub(crate) async fn inspect(&self, deadline: Instant) -> Result<ServerInfo, Fault> {
-        let (info, clock) = (self.fetch_info(deadline), self.compare_clocks(deadline));
-        let (info, clock_error) = tokio::join!(biased; info, clock);
-        Ok(ServerInfo {
-            clock_error,
-            ..info?
-        })
     }
 }
 
@@ -164,20 +182,21 @@ mod tests {
 
     #[test]
     fn only_a_loaded_replica_that_has_just_reported_is_online() {
-        for (replica, is_listed, is_online) in [
-            ("ip=a,port=1,state=online,offset=9,lag=1", true, true),
-            ("ip=a,port=1,state=online,offset=9,lag=2", true, false),
-            ("ip=a,port=1,state=online,offset=9,lag=10", true, false),
-            ("ip=a,port=1,state=online,offset=0,lag=0", true, false),
-            ("ip=a,port=1,state=wait_bgsave,offset=0,lag=0", true, false),
-            ("ip=a,port=0,state=online,offset=9,lag=0", false, false),
+        use Replicas::{Lagging, Online};
+        let unlisted = Replicas::Unlisted {
+            is_abandoned: false,
+        };
+        for (replica, expected) in [
+            ("ip=a,port=1,state=online,offset=9,lag=1", Online),
+            ("ip=a,port=1,state=online,offset=9,lag=2", Lagging),
+            ("ip=a,port=1,state=online,offset=9,lag=10", Lagging),
+            ("ip=a,port=1,state=online,offset=0,lag=0", Lagging),
+            ("ip=a,port=1,state=wait_bgsave,offset=0,lag=0", Lagging),
+            ("ip=a,port=0,state=online,offset=9,lag=0", unlisted),
         ] {
-            let found = parse(&format!("master_repl_offset:9 slave0:{replica}")).replication;
-            assert_eq!(
-                (found.is_listed, found.is_online),
-                (is_listed, is_online),
-                "{replica}"
-            );
+            let master = "role:master repl_backlog_active:1 master_repl_offset:9";
+            let found = parse(&format!("{master} slave0:{replica}")).replicas;
+            assert_eq!(found, expected, "{replica}");
         }
     }
 

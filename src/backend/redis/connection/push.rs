@@ -44,7 +44,7 @@ impl AsyncPushSender for PushReceiver {
                 let _ = self.health.first_message.set(());
                 if let Some(grant) = push.data.get(1).and_then(parse_grant) {
                     self.listener.granted(Grant {
-                        lacks_replicas: self.replicas.required().is_some(),
+                        lacks_replicas: self.replicas.is_required(),
                         ..grant
                     });
                 }

@@ -52,15 +52,16 @@ use crate::backend::redis::connection::error_class::{
 };
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
+use crate::backend::redis::connection::look::Inspector;
 use crate::backend::redis::connection::push::{MissingPush, PushReceiver, PushWarnings};
-use crate::backend::redis::connection::replicas::automatic::Master;
+use crate::backend::redis::connection::replicas::automatic::Masters;
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::pool::auth::{explain_missing_colon, log_in};
 use crate::backend::redis::pool::endpoint::{self, Endpoint};
 use crate::backend::redis::pool::lookups::Lookups;
 use crate::backend::redis::pool::settings::{ConnectOptions, await_provider};
 use crate::backend::redis::pool::subscribe::Publish;
-use crate::backend::redis::pool::{extra_attempts, role, scheme};
+use crate::backend::redis::pool::{extra_attempts, scheme};
 use crate::backend::{MIN_FIRST_CONNECT_TIMEOUT, PushListener};
 use crate::config::tls::Handshake;
 use crate::error::Fault;
@@ -112,7 +113,8 @@ pub(crate) struct Connector {
     /// Throttles the warning that the server does not support user names.
     user_warning: Throttle,
     login_refusals: Arc<LoginRefusals>,
-    pub(super) master: Arc<Master>,
+    inspector: Arc<Inspector>,
+    pub(super) masters: Arc<Masters>,
 }
 
 /// The address, credentials and TLS settings for one connection attempt.
@@ -172,9 +174,11 @@ impl Connector {
         let server = endpoint.current_server().unwrap_or_else(named);
         Arc::new_cyclic(|this: &Weak<Self>| Self {
             server,
-            master: Arc::new(Master::new(
+            inspector: Inspector::new(options.command_timeout),
+            masters: Arc::new(Masters::new(
                 Weak::clone(this) as _,
                 endpoint.monitors().is_some(),
+                options.command_timeout,
             )),
             info: info.set_tcp_settings(settings),
             endpoint,
@@ -312,7 +316,7 @@ impl Connector {
     ) -> Result<Connection, Fault> {
         let connection = self.open_with_best_protocol(target, deadline).await?;
         if self.can_fail_over() {
-            role::ensure_master(&connection, deadline).await?;
+            connection.ensure_master(deadline).await?;
         }
         if self.endpoint.wants_pushes() {
             self.options
@@ -472,7 +476,7 @@ impl Connector {
         if wanted.db() != 0 {
             let mut select = redis::cmd("SELECT");
             if let Err(fault) = connection.request(select.arg(wanted.db()), deadline).await {
-                role::refuse_sentinel(&connection, deadline).await?;
+                connection.refuse_sentinel(deadline).await?;
                 return Err(fault);
             }
         }
@@ -513,7 +517,8 @@ impl Connector {
                     Some(tag) => new_channel_in_slot_of(&tag),
                     None => new_channel(),
                 };
-                Connection::new(dialled, health, channel, speaks_resp3, replicas)
+                let inspector = Arc::clone(&self.inspector);
+                Connection::new(dialled, health, channel, speaks_resp3, replicas, inspector)
             })),
             Err(_) => Err(self.timeout_fault(&target.server)),
         }

@@ -75,7 +75,7 @@ impl Endpoint for MemberEndpoint {
         _deadline: Instant,
     ) -> BackendFuture<'a, ()> {
         Box::pin(async move {
-            let Some(run_id) = connection.info.run_id.clone() else {
+            let Some(run_id) = connection.info().run_id.clone() else {
                 return Ok(());
             };
             let mut connections = self.connections.lock();

@@ -7,7 +7,6 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use redis::ConnectionAddr;
 use tokio::time::Instant;
 
@@ -100,9 +99,13 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
 
 /// The servers whose majority decides on a failover.
 pub(crate) trait Monitors: Send + Sync {
-    /// Returns `true` if half of them confirm that the named server has not been replaced. The others
-    /// are then too few for a failover.
-    fn vouch_for<'a>(&'a self, server: &'a str, deadline: Instant) -> BoxFuture<'a, bool>;
+    /// Fails unless half of them confirm that the named server has not been replaced. The others are
+    /// then too few for a failover. Returns when they were asked.
+    fn vouch_for<'a>(
+        &'a self,
+        server: &'a Arc<str>,
+        timeout: Duration,
+    ) -> BackendFuture<'a, std::time::Instant>;
 }
 
 /// The server that an endpoint currently points to.

@@ -17,7 +17,8 @@ use futures_util::future::{join_all, join3, select_ok};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::pool::{Connections, role};
+use crate::backend::redis::connection::info::Role;
+use crate::backend::redis::pool::Connections;
 use crate::telemetry::events::{emit, event};
 
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -109,7 +110,7 @@ impl Connections {
                 (other, is_same)
             })),
             newest.shares_server_with(newest, deadline),
-            role::ensure_master(newest, deadline),
+            newest.fetch_role(deadline),
         )
         .await;
         // Some services count subscribers differently from Redis, so "no receivers" proves nothing
@@ -117,10 +118,9 @@ impl Connections {
         if is_counted != Some(true) {
             return Comparison::Unknown;
         }
-        // A host name can also point to a replica, or still point to an old master. If the user is
-        // not allowed to query the role, the fault is permanent, and we assume that the new server
-        // is a master.
-        if role.is_err_and(|fault| !fault.permanent) {
+        // A host name can also point to a replica, or still point to an old master. If the server does
+        // not tell, we assume that it is a master.
+        if !matches!(role, Ok(Some(Role::Master) | None)) {
             return Comparison::Unknown;
         }
         compared.retain(|(other, _)| !other.is_broken());

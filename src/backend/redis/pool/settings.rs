@@ -1,9 +1,10 @@
 //! The settings used to open connections.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use redis::{ConnectionInfo, RedisConnectionInfo};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
 use crate::backend::redis::pool::endpoint::{AddressMap, Endpoint};
@@ -29,6 +30,8 @@ pub(crate) struct ConnectOptions {
     /// The count that `wait_for_replicas` has set, if any.
     pub(crate) replicas: Option<u32>,
     pub(crate) allows_eviction: bool,
+    /// The watchdog's runtime, which starts later than the backend.
+    pub(crate) watchdog: Arc<OnceLock<Handle>>,
 }
 
 impl ConnectOptions {
@@ -45,6 +48,7 @@ impl ConnectOptions {
             restart_grace: RestartGrace::new(None),
             replicas: None,
             allows_eviction: false,
+            watchdog: Arc::default(),
         }
     }
 

@@ -55,10 +55,10 @@ impl Connector {
         when: Publish,
         deadline: Instant,
     ) -> Result<SubscribeOutcome, Fault> {
-        let info = connection.inspect(deadline);
+        let look = connection.look(deadline);
         let tracking = self.track(connection, deadline);
         let subscribing = self.subscribe(connection, when, deadline);
-        let (info, has_tracking, grants) = tokio::join!(biased; info, tracking, subscribing);
+        let (look, has_tracking, grants) = tokio::join!(biased; look, tracking, subscribing);
         let grants = grants?;
         if grants.subscription == SubscribeOutcome::Dropped {
             self.drops_pushes.store(true, Ordering::Relaxed);
@@ -66,18 +66,18 @@ impl Connector {
             self.push_warnings.warn(&self.server, MissingPush::All, why);
             return Ok(SubscribeOutcome::Dropped);
         }
-        connection.set_info(info?);
+        connection.receives_grants = grants.subscription == SubscribeOutcome::Confirmed;
+        connection.record(look?);
         connection.has_tracking = has_tracking? && !self.drops_pushes.load(Ordering::Relaxed);
-        if connection.has_tracking && connection.info.eviction.is_some() {
+        if connection.has_tracking && connection.info().eviction.is_some() {
             // `NOLOOP` would also hide the keys that are evicted to make room for our own commands.
             let mut track = redis::cmd("CLIENT");
             let track = track.arg(&["TRACKING", "ON", "OPTIN"]);
             connection.request(track, deadline).await?;
         }
-        connection.receives_grants = grants.subscription == SubscribeOutcome::Confirmed;
         connection.channel = grants.name;
         connection.is_provisional = grants.is_provisional;
-        connection.expect_replicas(deadline).await?;
+        connection.try_wait(deadline).await?;
         Ok(grants.subscription)
     }
 

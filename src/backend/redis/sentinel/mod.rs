@@ -40,7 +40,6 @@ mod urls;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use redis::ConnectionAddr;
 use tokio::sync::{Notify, SetOnce};
@@ -59,6 +58,7 @@ use crate::backend::redis::sentinel::client::{
 };
 use crate::backend::server_health::{Report, ServerHealth};
 use crate::backend::{BackendFuture, PushListener};
+use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 
 pub(crate) use crate::backend::redis::sentinel::urls::Deployment;
@@ -271,14 +271,19 @@ impl Endpoint for Arc<Sentinels> {
 }
 
 impl Monitors for Sentinels {
-    fn vouch_for<'a>(&'a self, server: &'a str, deadline: Instant) -> BoxFuture<'a, bool> {
+    fn vouch_for<'a>(
+        &'a self,
+        server: &'a Arc<str>,
+        timeout: Duration,
+    ) -> BackendFuture<'a, std::time::Instant> {
+        let (asked, deadline) = (std::time::Instant::now(), Instant::now() + timeout);
         let answers = self.all.iter().map(move |sentinel| async move {
             let asked_at = Instant::now();
             let Ok(reply) = sentinel.query_master(&self.master_name, deadline).await else {
                 return false;
             };
             let named = self.master_at(&reply.address);
-            if *named.server.name == *server {
+            if named.server.name == *server {
                 !reply.is_failing_over
             } else {
                 // One that has yet to hear of the last failover knows of no later one either.
@@ -289,9 +294,15 @@ impl Monitors for Sentinels {
         Box::pin(async move {
             let is_agreed = is_agreed.await;
             let choice = self.choice.lock();
-            is_agreed
-                && choice.is_usable(server)
-                && choice.failover_ends_by(Instant::now()).is_none()
+            let why = if !is_agreed {
+                "fewer than half of the sentinels say so"
+            } else if !choice.is_usable(server) || choice.failover_ends_by(Instant::now()).is_some()
+            {
+                "a failover is under way"
+            } else {
+                return Ok(asked);
+            };
+            Err(Fault::no_reply(server, why))
         })
     }
 }

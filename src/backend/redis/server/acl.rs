@@ -9,7 +9,6 @@ use crate::backend::redis::connection::error_class::{
 };
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::server_error::is_forbidden_in_script;
-use crate::backend::redis::pool::role::refuse_sentinel;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script, ServerMode};
 use crate::backend::redis::server::{Server, Sharding};
@@ -44,7 +43,7 @@ impl Server {
         );
         let outcome = evalsha.and(eval);
         if outcome.as_ref().is_err_and(is_forbidden) {
-            refuse_sentinel(connection, deadline).await?;
+            connection.refuse_sentinel(deadline).await?;
         }
         outcome
     }

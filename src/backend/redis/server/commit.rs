@@ -27,7 +27,7 @@ use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::redis::server::reply::Reply;
 use crate::backend::redis::server::{Server, Sharding};
 use crate::backend::reply::Committed;
-use crate::backend::{Claim, LeaseStatus, MIN_FIRST_CONNECT_TIMEOUT};
+use crate::backend::{Claim, LeaseStatus};
 use crate::error::{Fault, LostReason, RefusalReason};
 use crate::types::key::{Key, hashed_part};
 use crate::util::abbreviate::Abbreviated;
@@ -101,14 +101,7 @@ impl Server {
                     permanent: false,
                     ..fault
                 };
-                let confirmed = match reply.confirm(deadline).await {
-                    // Other calls retry until a slow witness has answered, but a commit cannot.
-                    Err(_) if reply.connection.replicas.is_asking_witness() => {
-                        reply.confirm(deadline + MIN_FIRST_CONNECT_TIMEOUT).await
-                    }
-                    outcome => outcome,
-                };
-                confirmed.map_err(in_doubt)?;
+                reply.confirm(deadline).await.map_err(in_doubt)?;
             }
             let connection = Arc::clone(&reply.connection);
             let outcome = parse_commit(reply, claims, pipeline)?;

@@ -19,6 +19,7 @@ impl Server {
     /// unless they have already passed.
     pub(super) async fn connect(&self, watchdog: &Handle, timeout: Duration) -> Result<(), Fault> {
         let deadline = Instant::now() + timeout;
+        self.options.watchdog.get_or_init(|| watchdog.clone());
         // This also runs if the call is cancelled.
         let _on_end = DropGuard::new((), |()| {
             let is_checked = self.is_checked.load(Ordering::Relaxed);

@@ -4,13 +4,15 @@
 //! Renewals, checks, releases and quorum repairs are still allowed. They only affect holders that
 //! acquired their lock before the restart, or from other servers.
 
-use std::sync::atomic::Ordering;
+use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
 use crate::backend::InGrace;
 use crate::backend::redis::connection::Connection;
+use crate::backend::redis::connection::info::ServerInfo;
 use crate::backend::redis::pool::restart_grace::begin_once_loaded;
 use crate::backend::redis::script::{Script, ServerMode};
 use crate::backend::redis::server::Server;
@@ -25,26 +27,42 @@ impl Server {
     pub(super) async fn ensure_may_send(
         &self,
         script: Script,
-        connection: &Connection,
+        connection: &Arc<Connection>,
         deadline: Instant,
     ) -> Result<(), Fault> {
         if !self.can_grant(script) {
             return Ok(());
         }
-        if !connection.is_suitable.load(Ordering::Relaxed) {
-            Box::pin(self.check_suitability(connection, deadline)).await?;
+        // Loading, a promotion or a new setting does not close the connection, so look again before
+        // refusing.
+        let is_ready = |info: &ServerInfo| self.ensure_ready(connection, info);
+        if connection
+            .recent_info()
+            .is_none_or(|info| is_ready(&info).is_err())
+        {
+            is_ready(&*Box::pin(connection.look_again(deadline)).await?)?;
         }
         // A quorum also uses servers that failed the checks at connect time, so check again here.
         self.check_uptime(connection)?;
-        if connection.grace.get().is_none() {
-            Box::pin(begin_once_loaded(connection, deadline)).await?;
-        }
         match connection.grace.get() {
             Some(Some(grace)) if Instant::now() < grace.end => {
                 Err(Fault::temporary(connection.server(), grace.or_sooner()))
             }
             _ => Ok(()),
         }
+    }
+
+    /// Fails if the server is unsuitable, or if its grace period cannot begin yet.
+    fn ensure_ready(&self, connection: &Connection, info: &ServerInfo) -> Result<(), Fault> {
+        self.ensure_suitable(connection, info)?;
+        if connection.grace.get().is_none() {
+            if info.is_loading {
+                let cause = io::Error::other("it is loading its data");
+                return Err(Fault::temporary(connection.server(), cause));
+            }
+            begin_once_loaded(connection, info);
+        }
+        Ok(())
     }
 
     /// Waits out the default grace period of the masters that the current runtime is connected to.
@@ -70,7 +88,7 @@ impl Server {
     /// Fails if `restart_grace` is used behind a sharding proxy, where one uptime cannot cover all
     /// of the servers.
     pub(super) fn check_uptime(&self, connection: &Connection) -> Result<(), Fault> {
-        if self.has_explicit_grace && self.sharding.get().is_some() {
+        if self.options.restart_grace.is_explicit() && self.sharding.get().is_some() {
             let text = "restart_grace needs the uptime of each server, which is not available \
                         through a proxy that spreads the keys over several servers";
             return Err(connection.refusal(text.to_owned()));

@@ -14,7 +14,7 @@ use crate::backend::redis::script::{self, Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::redis::server::in_doubt::InDoubtRequest;
-use crate::backend::redis::server::reply::{Reply, holder_uuid, remaining};
+use crate::backend::redis::server::reply::{Patience, Reply, holder_uuid, remaining};
 use crate::backend::{Claim, Fences, HeartbeatReply, InheritedPlace, PushSupport, QueuePosition};
 use crate::error::Fault;
 use crate::types::kind::{Demand, Kind};
@@ -110,7 +110,7 @@ impl Server {
             connection,
             sent,
             extra_time: Duration::ZERO,
-            is_patient: false,
+            patience: Patience::Deadline,
             value,
         }))
     }
@@ -153,8 +153,6 @@ impl Server {
                     self.ensure_not_a_counter(&claim.key, timeout).await?;
                 }
                 claim.pushes.replace_grant_connection(connection.id());
-                // The grant will arrive on this connection, which may have nothing else to confirm.
-                connection.look_for_replicas();
                 Ok(HeartbeatReply::Waiting(QueuePosition {
                     first: *is_first == 1,
                     first_arrival: arrived.unsigned_abs(),

@@ -23,6 +23,10 @@ impl Server {
         let keys = [&**claim.key.name()];
         let arguments = [Argument::Text(&claim.value)];
         let reply = self.call(Script::Check, &keys, &arguments, timeout).await?;
-        reply.confirm(deadline).await.map(drop)
+        // Nothing was written, so this confirms no lease (V2).
+        let waiting = reply
+            .connection
+            .wait_for_replicas(reply.deadlines(deadline));
+        waiting.await.map(drop)
     }
 }

@@ -18,8 +18,9 @@ use redis::Value;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::backend::Claim;
 use crate::backend::redis::connection::Connection;
+use crate::backend::redis::connection::replicas::{Deadlines, Proof};
+use crate::backend::{Claim, MIN_FIRST_CONNECT_TIMEOUT};
 use crate::error::Fault;
 use crate::types::options::lease_time;
 use crate::types::value::mutex_uuid;
@@ -33,9 +34,18 @@ pub(in crate::backend) struct Reply {
     pub(super) sent: Moment,
     /// How much the call's deadline was extended because a failover held it back.
     pub(super) extra_time: Duration,
-    /// Whether the request was a patient renewal.
-    pub(super) is_patient: bool,
+    pub(super) patience: Patience,
     pub(super) value: Value,
+}
+
+/// How long a reply may wait to be confirmed.
+#[derive(Clone, Copy)]
+pub(super) enum Patience {
+    Deadline,
+    /// A commit cannot be repeated, so it also waits for a witness that is slow to connect.
+    SlowWitness,
+    /// For a patient renewal.
+    Unlimited,
 }
 
 /// Proof that the required replicas have received the script's writes (P14). This is the only way
@@ -61,17 +71,26 @@ impl Reply {
     /// Waits for the required replicas, if any. If this fails, the script has still run, but a
     /// failover may undo it.
     pub(super) async fn confirm(&self, deadline: Instant) -> Result<Confirmed, Fault> {
-        self.connection.look_for_replicas();
-        if let Some(required) = self.connection.replicas.required() {
-            // Box these futures, so that they don't bloat the future of every request.
-            if self.is_patient {
-                Box::pin(self.connection.wait_for_replicas_patiently(required)).await?;
-            } else {
-                let deadline = deadline + self.extra_time;
-                Box::pin(self.connection.wait_for_replicas(required, deadline)).await?;
+        let connection = &self.connection;
+        connection.look_if_useful();
+        if connection.replicas.is_required() {
+            // Box this future, so that it doesn't bloat the future of every request.
+            let proof = Box::pin(connection.wait_for_replicas(self.deadlines(deadline))).await?;
+            if proof == Proof::Replica {
+                connection.on_write_confirmed();
             }
         }
         Ok(Confirmed { sent: self.sent })
+    }
+
+    pub(super) fn deadlines(&self, deadline: Instant) -> Option<Deadlines> {
+        let replicas = deadline + self.extra_time;
+        let witness = match self.patience {
+            Patience::Deadline => replicas,
+            Patience::SlowWitness => replicas + MIN_FIRST_CONNECT_TIMEOUT,
+            Patience::Unlimited => return None,
+        };
+        Some(Deadlines { replicas, witness })
     }
 
     pub(in crate::backend) fn number(&self) -> Result<i64, Fault> {

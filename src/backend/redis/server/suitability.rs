@@ -1,18 +1,16 @@
 //! Refuses or warns about a server whose settings or clock make locks unsafe.
 //!
-//! Each connection is checked before its first request that can grant a lock. The warnings are only
-//! logged at connect time, and for a quorum also when a server joins late or is replaced.
+//! The connection's newest `INFO` is checked before each request that can grant a lock. The warnings are
+//! only logged at connect time, and for a quorum also when a server joins late or is replaced.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use redis::Value;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_rejection;
-use crate::backend::redis::connection::info::{ACTIVE_REPLICA, ServerInfo};
+use crate::backend::redis::connection::info::{Role, ServerInfo};
 use crate::backend::redis::connection::server_time::ClockError;
 use crate::backend::redis::pool::endpoint::Endpoint;
 use crate::backend::redis::server::Server;
@@ -24,7 +22,7 @@ const BLIND_POLICIES: [&str; 3] = ["volatile-ttl", "volatile-random", "allkeys-r
 
 /// Emits a warning for each risk that the server revealed when the connection was opened.
 pub(super) fn warn_about_risks(connection: &Connection) {
-    let info = &connection.info;
+    let info = connection.info();
     if let Some(policy) = info.eviction.clone() {
         let server = Arc::clone(connection.server());
         emit(move || {
@@ -57,21 +55,14 @@ pub(super) fn warn_about_risks(connection: &Connection) {
 
 impl Server {
     /// Fails if locks do not work on the connection's server.
-    pub(super) async fn check_suitability(
+    pub(super) fn ensure_suitable(
         &self,
         connection: &Connection,
-        deadline: Instant,
+        info: &ServerInfo,
     ) -> Result<(), Fault> {
-        if self.ensure_suitable(connection, &connection.info).is_err() {
-            // A promotion or a new setting does not close the connection.
-            self.ensure_suitable(connection, &connection.inspect(deadline).await?)?;
-        }
-        connection.is_suitable.store(true, Ordering::Relaxed);
-        Ok(())
-    }
-
-    fn ensure_suitable(&self, connection: &Connection, info: &ServerInfo) -> Result<(), Fault> {
         if info.is_writable_replica {
+            // Unlike a read-only replica, it never tells us to reconnect (C7).
+            connection.health.set_may_be_demoted(true);
             let cause = io::Error::other(
                 "it is a replica that takes writes, so its master could grant the same locks: \
                  connect to the master",
@@ -80,7 +71,7 @@ impl Server {
         }
         if let Some(policy) = &info.eviction
             && BLIND_POLICIES.contains(&&**policy)
-            && !self.allows_eviction
+            && !self.options.allows_eviction
         {
             let fault = connection.refusal(format!("maxmemory-policy is {policy}"));
             return Err(fault.because(RefusalReason::Eviction));
@@ -111,22 +102,9 @@ impl Server {
         }
     }
 
-    /// Returns `true` if the server reports that it is a replica. This uses `HELLO`, which needs no
-    /// permissions after Redis 6.0.
+    /// Returns `true` if the server reports that it is a replica.
     pub(crate) async fn is_replica(&self, deadline: Instant) -> Result<bool, Fault> {
         let connection = self.router.any(&self.prefix, deadline).await?;
-        if !connection.speaks_resp3 {
-            return Ok(false);
-        }
-        let hello = redis::cmd("HELLO").arg(3).take();
-        let text = |text: &str| Value::BulkString(text.into());
-        match connection.request(&hello, deadline).await {
-            Ok(Value::Map(fields)) => {
-                let has_role = |role| fields.contains(&(text("role"), text(role)));
-                Ok(has_role("replica") || has_role(ACTIVE_REPLICA))
-            }
-            Err(fault) if !is_rejection(&fault) => Err(fault),
-            _ => Ok(false),
-        }
+        Ok(connection.fetch_role(deadline).await? == Some(Role::Replica))
     }
 }

@@ -2,10 +2,12 @@
 
 use std::assert_matches;
 use std::error::Error as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use redlease::{Credentials, Error, Locker};
-use testkit::{Cluster, DEADLINE, MASTER, Mode, Sentinels, Server, eventually};
+use testkit::{Cluster, DEADLINE, MASTER, Mode, Proxy, Sentinels, Server, eventually};
 use tokio::time::sleep;
 
 use super::{LinkedPair, end_backlog, until_confirming, use_every_lock, waits_during};
@@ -130,7 +132,7 @@ async fn a_replica_that_returns_is_awaited_again() {
     pair.link.refuse();
     use_every_lock(&locker).await;
     pair.link.pass();
-    until_confirming(&pair.master);
+    until_confirming(&pair.master, "ready");
     let lock = locker.mutex("k");
     let cycles = async || {
         for _ in 0..10 {
@@ -139,6 +141,86 @@ async fn a_replica_that_returns_is_awaited_again() {
     };
     let is_awaited = async { while waits_during(&pair.master, cycles()).await < 10 {} };
     within(DEADLINE, "each acquire waits for the replica", is_awaited).await;
+}
+
+#[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
+async fn p14_a_replica_that_has_lagged_for_long_is_awaited_within_3_seconds() {
+    let mut pair = LinkedPair::start();
+    let builder = Locker::builder().ttl(DEADLINE);
+    let locker = builder.connect(pair.master.url()).await.unwrap();
+    let delay = |millis| {
+        pair.link
+            .set(Mode::Pass, Mode::Delay(Duration::from_millis(millis)))
+    };
+    delay(400);
+    // A pause that doubles after each timeout would be 8 s by now.
+    connections_while_locking(&locker, &pair.master, Duration::from_secs(9)).await;
+    delay(50);
+    connections_while_locking(&locker, &pair.master, Duration::from_secs(3)).await;
+
+    let _guard = locker.mutex("job").lock().await.unwrap();
+    pair.link.hold();
+    pair.master.kill();
+    assert!(
+        pair.replica.exists("job"),
+        "the lock must survive the crash"
+    );
+}
+
+#[tokio::test]
+async fn a_witness_that_is_refused_is_asked_a_few_times_a_second_and_the_error_says_why() {
+    let mut pair = LinkedPair::start();
+    let address = Proxy::in_front_of(pair.master.port);
+    let locker = Locker::connect(address.url()).await.unwrap();
+    pair.replica.kill();
+    (pair.master).command::<()>(&["CONFIG", "SET", "maxclients", "1"]);
+
+    let (began, before) = (Instant::now(), address.accepted());
+    let poll = async |number| {
+        let lock = locker.mutex(format!("k{number}"));
+        let lock = lock.outage_limit(Duration::ZERO);
+        loop {
+            let cause = lock.lock().await.unwrap_err().source().unwrap().to_string();
+            let says_why = cause.contains("still the master") && cause.contains("max number");
+            if says_why && began.elapsed() > Duration::from_secs(2) {
+                return;
+            }
+        }
+    };
+    let polls = futures_util::future::join_all((0..16).map(poll));
+    within(DEADLINE, "the error says why the witness failed", polls).await;
+    let rate = (address.accepted() - before) as f64 / began.elapsed().as_secs_f64();
+    // A refusal can look like one of RESP3, which takes a second connection.
+    assert!(rate < 16.0, "{rate} connections a second");
+}
+
+#[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
+async fn p4_a_lease_survives_a_runtime_that_is_blocked_while_its_call_awaits_the_witness() {
+    let mut pair = LinkedPair::start();
+    pair.master.add_user("ann", &["~*", "&*", "+@all"]);
+    let logins = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&logins);
+    let slow_login = move || {
+        counted.fetch_add(1, Ordering::Relaxed);
+        async {
+            sleep(Duration::from_millis(200)).await;
+            Ok::<_, String>(Credentials::new("pw").user("ann"))
+        }
+    };
+    let ttl = Duration::from_secs(3);
+    let builder = Locker::builder().ttl(ttl).credentials(slow_login);
+    let locker = builder.connect(pair.master.url()).await.unwrap();
+    let guard = locker.mutex("job").lock().await.unwrap();
+    pair.replica.kill();
+    let (other, before) = (locker.mutex("other"), logins.load(Ordering::Relaxed));
+    let _call = tokio::spawn(async move { other.lock().await });
+    let is_asking = || logins.load(Ordering::Relaxed) > before;
+    eventually("the witness is being asked", is_asking).await;
+
+    std::thread::sleep(ttl + ttl / 3);
+    assert!(!guard.is_lost());
 }
 
 fn connections(server: &Server) -> u64 {

@@ -1,5 +1,7 @@
 //! Waiting for a replica when `wait_for_replicas` is not set.
 
+mod cluster;
+mod dns_down;
 mod missing;
 mod one_address;
 mod unavailable;
@@ -11,7 +13,7 @@ use redlease::{Lock, Locker};
 use testkit::{DEADLINE, Launch, Proxy, Server, eventually, eventually_blocking};
 
 use super::{DAY, Pair};
-use crate::common::waiters::{done, each_kind, queue, within};
+use crate::common::waiters::{done, each_kind, queue, skip_time, within};
 
 /// A master, and a replica that reaches it through `link`.
 struct LinkedPair {
@@ -27,7 +29,7 @@ impl LinkedPair {
         let [master, replica] = [(); 2].map(|()| launch.clone().start().unwrap());
         let link = Proxy::in_front_of(master.port);
         replica.command::<()>(&["REPLICAOF", "127.0.0.1", &link.port().to_string()]);
-        until_confirming(&master);
+        until_confirming(&master, "ready");
         Self {
             master,
             link,
@@ -36,14 +38,15 @@ impl LinkedPair {
     }
 }
 
-/// Waits until a replica confirms writes, and its master reports it as online.
-fn until_confirming(master: &Server) {
+/// Waits until a replica confirms writes, and its master reports it as online. The master must
+/// own `key`.
+fn until_confirming(master: &Server, key: &str) {
     let mut client = master.client();
     // The first `WAIT` can succeed before the replica has received anything.
     for _ in 0..2 {
         eventually_blocking("a replica confirms a write", || {
             let mut write = redis::pipe();
-            write.set("ready", 1).ignore().cmd("WAIT").arg(1).arg(100);
+            write.set(key, 1).ignore().cmd("WAIT").arg(1).arg(100);
             write.query::<(u32,)>(&mut client).unwrap().0 > 0
         });
     }
@@ -148,6 +151,20 @@ async fn a_replica_is_awaited_again_soon_after_its_master_has_restarted() {
         }
     };
     within(DEADLINE, "the locker waits for the replica", is_awaited).await;
+}
+
+#[tokio::test]
+async fn p14_an_idle_connection_waits_for_a_replica_that_attached_over_a_minute_ago() {
+    let master = Server::with(&["--repl-diskless-sync-delay", "0"]);
+    let builder = Locker::builder().ttl(DAY);
+    let locker = builder.connect(master.url()).await.unwrap();
+    let replica = Server::start();
+    replica.replicate(&master);
+    until_confirming(&master, "ready");
+    skip_time(Duration::from_secs(75)).await;
+
+    let acquire = async { locker.mutex("k").lock().await.unwrap() };
+    assert!(waits_during(&master, acquire).await > 0);
 }
 
 /// Waits until the master has ended its backlog, which normally takes an hour without a replica.

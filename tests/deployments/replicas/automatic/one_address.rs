@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlease::{LockGuard, Locker};
-use testkit::{Mode, Proxy};
+use testkit::{DEADLINE, Mode, Proxy};
 
 use super::LinkedPair;
+use crate::common::waiters::within;
+use crate::replicas::assert_unconfirmed;
 use crate::replicas::failover::{TTL, builder, hold, locks, rivals};
 
 /// Returns how many of the locks named `name` can be taken within `limit` while their guards are valid.
@@ -94,4 +96,21 @@ async fn a_crash_while_the_replica_lags_gives_no_second_holder() {
         overlaps_within(Duration::ZERO, &unprotected, &rival, "plain").await,
         5
     );
+}
+
+#[tokio::test]
+async fn p1_a_demoted_master_that_takes_writes_does_not_vouch_for_itself() {
+    let pair = LinkedPair::start();
+    let locker = builder(None).connect(pair.master.url()).await.unwrap();
+    pair.replica.promote();
+    let guards = hold(&locks(&locker, "before")).await;
+    (pair.master).command::<()>(&["CONFIG", "SET", "replica-read-only", "no"]);
+    // It cannot reach its new master, so it keeps its own data.
+    (pair.master).command::<()>(&["REPLICAOF", "127.0.0.1", "1"]);
+
+    let lost = join_all(guards.iter().map(|guard| guard.lost().cancelled_owned()));
+    within(DEADLINE, "the leases are no longer renewed", lost).await;
+    for lock in locks(&locker, "after") {
+        assert_unconfirmed(lock.outage_limit(Duration::ZERO).lock().await);
+    }
 }

@@ -32,13 +32,18 @@ async fn locks_work_if_info_reports_nothing() {
 }
 
 #[tokio::test]
-async fn a_temporary_error_from_wait_does_not_end_the_waiting() {
+async fn p14_a_temporary_or_unknown_error_from_wait_does_not_end_the_waiting() {
     let pair = Pair::start();
-    let proxy = Proxy::in_front_of(pair.master.port);
-    let locker = Locker::connect(proxy.url()).await.unwrap();
-    proxy.answer("WAIT", "BUSY Redis is busy running a script");
-    let lock = locker.mutex("k").outage_limit(std::time::Duration::ZERO);
-    crate::replicas::assert_unconfirmed(lock.lock().await);
-    proxy.unblock_command("WAIT");
-    assert!(super::waits_during(&pair.master, use_every_lock(&locker)).await > 0);
+    for error in [
+        "BUSY Redis is busy running a script",
+        "ERR upstream failure",
+    ] {
+        let proxy = Proxy::in_front_of(pair.master.port);
+        let locker = Locker::connect(proxy.url()).await.unwrap();
+        proxy.answer("WAIT", error);
+        let lock = locker.mutex("k").outage_limit(std::time::Duration::ZERO);
+        crate::replicas::assert_unconfirmed(lock.lock().await);
+        proxy.unblock_command("WAIT");
+        assert!(super::waits_during(&pair.master, use_every_lock(&locker)).await > 0);
+    }
 }

@@ -1,345 +1,344 @@
-//! Waits for one replica if `wait_for_replicas` is not set, and decides when to continue without it.
-//!
-//! A master cannot tell a replica that is down from one that has replaced it, so a count of zero must
-//! not end the waiting by itself. A write that no replica has confirmed only counts if a [`Witness`]
-//! has just said that the server is still the master.
-//!
-//! ```text
-//!          INFO lists a replica             WAIT times out
-//! Absent ----------------------> Confirming --------------> Missing
-//!   ^                                       <--------------   |
-//!   |                                        WAIT succeeds    |
-//!   +---------------------------------------------------------+
-//!            the backlog has ended, and the witness vouches
-//! ```
-//!
-//! If the server rejects `WAIT`, the replicas count as absent until the next look at `INFO`.
+//! Performs the I/O that [`State`] asks for, if `wait_for_replicas` is not set.
 
+use std::future::pending;
 use std::mem::DropGuard;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::{Arc, OnceLock, Weak};
+// Connections on different runtimes share the state, and tests can pause the clock of one of them.
+use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Fuse, FusedFuture, FutureExt};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::time::sleep;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_rejection;
-use crate::backend::redis::connection::info::Replication;
+use crate::backend::redis::connection::error_class::is_wait_on_a_replica;
+use crate::backend::redis::connection::info::{Replicas, ServerInfo};
+use crate::backend::redis::connection::look::Answered;
 use crate::backend::redis::connection::replicas::report::Reports;
-use crate::backend::redis::connection::replicas::{ReplicaWait, RequiredReplicas, WaitCaller};
+use crate::backend::redis::connection::replicas::state::{Answer, LookNeed, State, Step};
+use crate::backend::redis::connection::replicas::wait::{Outcome, RequiredReplicas, Waited};
+use crate::backend::redis::connection::replicas::{Deadlines, Proof};
+use crate::backend::timeout::pause_aware_sleep;
 use crate::error::{Fault, TooFewReplicas};
 use crate::telemetry::metrics::measurement::MissingReplicas;
+use crate::util::panic::catch_panic;
 use crate::util::task::spawn_boxed_on;
-
-/// How long the word of a witness holds.
-const VOUCHED_FOR: Duration = Duration::from_secs(1);
-/// How often a connection that is in use asks whether its master has gained a replica.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// Replaces [`LOOK_EVERY`] during a connection's first minute if replicas are likely to appear, for
-/// example because the master has restarted.
-const LOOK_SOON: Duration = Duration::from_secs(3);
-/// The longest pause between two `WAIT`s that time out. Each of them stalls the whole connection.
-const MAX_WAIT_PAUSE: Duration = Duration::from_secs(30);
-/// This many `WAIT`s span at least 3 s. By then, a replica that has been cut off no longer counts as
-/// [online](Replication::is_online).
-const TIMEOUTS_IF_DISTANT: u32 = 3;
 
 /// Whoever decides on failovers.
 pub(crate) trait Witness: Send + Sync {
-    /// Returns `true` if the connection's server is still the master.
-    fn vouches_for<'a>(&'a self, connection: &'a Connection) -> BoxFuture<'a, bool>;
+    /// Asks whether the connection's server is still the master.
+    fn ask<'a>(&'a self, connection: &'a Connection) -> BoxFuture<'a, Answer>;
+
+    /// Returns the watchdog's runtime, once the locker has tried to connect.
+    fn watchdog(&self) -> Option<Handle>;
 }
 
-/// What all connections to one master share.
-pub(crate) struct Master {
+/// The servers that one address, or one name of a Sentinel master, leads to over time.
+pub(crate) struct Masters {
     witness: Weak<dyn Witness>,
     /// Whether sentinels or a cluster can replace the master.
     is_monitored: bool,
-    /// Whether the master has had a replica since it last had no backlog.
+    required: RequiredReplicas,
+    /// The processes that we have a connection to, with their `run_id`.
+    processes: Mutex<Vec<(String, Weak<Master>)>>,
+    /// The last change of [`State::had_replica`] in any of them.
     had_replica: AtomicBool,
+    wait_answered: Answered,
     /// Whether a proxy spreads the requests over several masters, so that `WAIT` means nothing.
     is_sharded: AtomicBool,
-    /// When the master was first found to be [abandoned](Replication::is_abandoned), if it still is.
-    abandoned_since: Mutex<Option<Instant>>,
     reports: Reports,
 }
 
-impl Master {
-    pub(crate) fn new(witness: Weak<dyn Witness>, is_monitored: bool) -> Self {
+/// What all connections to one server process share.
+struct Master {
+    state: Mutex<State>,
+    changed: Notify,
+}
+
+/// A connection's access to the state of its server.
+pub(crate) struct Automatic {
+    masters: Arc<Masters>,
+    /// Set by the connection's first look.
+    master: OnceLock<Arc<Master>>,
+}
+
+impl Masters {
+    pub(crate) fn new(
+        witness: Weak<dyn Witness>,
+        is_monitored: bool,
+        command_timeout: Duration,
+    ) -> Self {
         Self {
             witness,
             is_monitored,
-            had_replica: AtomicBool::new(false),
-            is_sharded: AtomicBool::new(false),
-            abandoned_since: Mutex::default(),
-            reports: Reports::new(),
-        }
-    }
-
-    /// Returns `true` if we have known for less than a minute that the master is abandoned. After
-    /// that, the likely cause is a backup or a replica that was removed, rather than a failover.
-    fn is_newly_abandoned(&self, replication: &Replication) -> bool {
-        let mut since = self.abandoned_since.lock();
-        let first = since.unwrap_or_else(Instant::now);
-        *since = replication.is_abandoned.then_some(first);
-        replication.is_abandoned && first.elapsed() < LOOK_EVERY
-    }
-
-    /// Returns `true` if a replica could take over from a master that reports `replication`.
-    ///
-    /// A master keeps its backlog for an hour after its last replica has left. A backup with
-    /// `redis-cli --rdb` also leaves one, so on a single server it proves nothing by itself.
-    fn expects_replica(&self, replication: &Replication) -> bool {
-        replication.has_backlog
-            && (replication.is_listed
-                || self.is_monitored
-                || self.had_replica.load(Ordering::Relaxed))
-    }
-}
-
-/// What one connection knows about its master's replicas.
-pub(crate) struct Automatic {
-    master: Arc<Master>,
-    required: RequiredReplicas,
-    opened: Instant,
-    status: Mutex<Status>,
-    is_asking_witness: AtomicBool,
-}
-
-#[derive(Clone, Copy)]
-enum Status {
-    /// There is no replica to wait for, or no way to wait for one.
-    Absent {
-        look_at: Instant,
-    },
-    Confirming,
-    Missing(Gap),
-}
-
-/// A period in which no replica confirms.
-#[derive(Clone, Copy)]
-struct Gap {
-    since: Instant,
-    vouched_until: Instant,
-    /// When `WAIT` may be tried again.
-    wait_at: Instant,
-    /// How many of them have timed out.
-    timeouts: u32,
-}
-
-impl Gap {
-    fn new() -> Self {
-        let now = Instant::now();
-        Self {
-            since: now,
-            vouched_until: now,
-            wait_at: now,
-            timeouts: 0,
-        }
-    }
-
-    fn after_timeout(self) -> Self {
-        let pause = VOUCHED_FOR * 2_u32.saturating_pow(self.timeouts);
-        Self {
-            wait_at: Instant::now() + pause.min(MAX_WAIT_PAUSE),
-            timeouts: self.timeouts.saturating_add(1),
-            ..self
-        }
-    }
-}
-
-impl Automatic {
-    pub(crate) fn new(master: &Arc<Master>, command_timeout: Duration) -> Arc<Self> {
-        let opened = Instant::now();
-        Arc::new(Self {
-            master: Arc::clone(master),
             required: RequiredReplicas {
                 count: 1,
                 command_timeout,
             },
-            opened,
-            status: Mutex::new(Status::Absent { look_at: opened }),
-            is_asking_witness: AtomicBool::new(false),
-        })
-    }
-
-    /// Returns the replica that a lease currently waits for, if any.
-    pub(super) fn required(&self) -> Option<RequiredReplicas> {
-        let is_absent = matches!(*self.status.lock(), Status::Absent { .. });
-        (!is_absent && !self.master.is_sharded.load(Ordering::Relaxed)).then_some(self.required)
-    }
-
-    pub(super) fn is_asking_witness(&self) -> bool {
-        self.is_asking_witness.load(Ordering::Relaxed)
-    }
-
-    /// Sets the status from what `INFO` has reported while no replica was expected.
-    fn look(&self, connection: &Connection, replication: &Replication) {
-        let had_replica = &self.master.had_replica;
-        if self.master.expects_replica(replication) {
-            had_replica.store(true, Ordering::Relaxed);
-            *self.status.lock() = match replication.is_online {
-                true => Status::Confirming,
-                false => Status::Missing(Gap::new()),
-            };
-            return;
+            processes: Mutex::default(),
+            had_replica: AtomicBool::new(false),
+            wait_answered: Answered::default(),
+            is_sharded: AtomicBool::new(false),
+            reports: Reports::new(),
         }
-        if replication.is_listed {
-            let why = "its INFO reports no replication backlog, and wait_for_replicas is not set";
-            self.cannot_wait(connection, why);
-            return;
-        }
-        let is_new = self.opened.elapsed() < LOOK_EVERY;
-        let was_expected = had_replica.fetch_and(is_new, Ordering::Relaxed);
-        let is_abandoned = self.master.is_newly_abandoned(replication);
-        if is_abandoned {
-            // Its replica may have been promoted before we connected, so follow the address (C7).
-            connection
-                .health
-                .set_may_be_demoted(connection.receives_grants);
-        }
-        let is_soon = is_new && (was_expected || is_abandoned);
-        let look_at = Instant::now() + if is_soon { LOOK_SOON } else { LOOK_EVERY };
-        *self.status.lock() = Status::Absent { look_at };
     }
 
-    fn cannot_wait(&self, connection: &Connection, why: impl ToString) {
-        let look_at = Instant::now() + LOOK_EVERY;
-        *self.status.lock() = Status::Absent { look_at };
-        self.master.reports.cannot_wait(connection, why.to_string());
-    }
-
-    /// Returns the shortfall, unless a replica confirms the callers' writes or the master is vouched for.
-    pub(super) async fn confirm(
-        &self,
-        connection: &Connection,
-        callers: &mut [WaitCaller],
-    ) -> Result<Option<TooFewReplicas>, Fault> {
-        let status = *self.status.lock();
-        let (mut gap, replication) = match status {
-            Status::Absent { .. } => return Ok(None),
-            Status::Missing(gap) if Instant::now() < gap.vouched_until => return Ok(None),
-            // `INFO` would time out on such a slow link, so just try whether a replica is back.
-            Status::Missing(Gap { since, .. }) if callers.iter().any(WaitCaller::is_patient) => (
-                Gap {
-                    since,
-                    ..Gap::new()
-                },
-                Replication::ONLINE,
-            ),
-            Status::Missing(gap) => {
-                let deadline = Instant::now() + self.required.command_timeout;
-                (gap, connection.fetch_info(deadline).await?.replication)
-            }
-            Status::Confirming => (Gap::new(), Replication::ONLINE),
-        };
-        // A replica that is still online follows this master, and is merely too distant to confirm.
-        let is_followed = replication.is_online && gap.timeouts >= TIMEOUTS_IF_DISTANT;
-        if replication.is_online && gap.wait_at <= Instant::now() {
-            match connection.send_wait(self.required, callers).await {
-                Ok(None) => {
-                    *self.status.lock() = Status::Confirming;
-                    return Ok(None);
-                }
-                Ok(Some(_)) => gap = gap.after_timeout(),
-                Err(fault) if is_rejection(&fault) => {
-                    self.cannot_wait(connection, fault.cause);
-                    return Ok(None);
-                }
-                Err(fault) => return Err(fault),
-            }
-            *self.status.lock() = Status::Missing(gap);
+    /// Returns the process with this `run_id`. Without one, a connection shares nothing.
+    fn process(&self, run_id: Option<&String>, now: Instant) -> Arc<Master> {
+        let mut processes = self.processes.lock();
+        processes.retain(|(_, master)| master.strong_count() > 0);
+        let mut known = processes.iter().filter(|(id, _)| Some(id) == run_id);
+        if let Some(master) = known.find_map(|(_, master)| master.upgrade()) {
+            return master;
         }
-        if !is_followed && !self.ask_witness(connection).await {
-            return Ok(Some(TooFewReplicas::NoWitness));
-        }
-        connection.health.set_may_be_demoted(false);
-        self.continue_without_replica(connection, gap, &replication);
-        Ok(None)
-    }
-
-    async fn ask_witness(&self, connection: &Connection) -> bool {
-        let Some(witness) = self.master.witness.upgrade() else {
-            return false;
-        };
-        self.is_asking_witness.store(true, Ordering::Relaxed);
-        let _done = DropGuard::new(&self.is_asking_witness, |flag| {
-            flag.store(false, Ordering::Relaxed)
+        let had_replica = self.had_replica.load(Ordering::Relaxed);
+        let state = State::new(self.is_monitored, self.required.timeout(), had_replica, now);
+        let master = Arc::new(Master {
+            state: Mutex::new(state),
+            changed: Notify::new(),
         });
-        witness.vouches_for(connection).await
-    }
-
-    fn continue_without_replica(
-        &self,
-        connection: &Connection,
-        gap: Gap,
-        replication: &Replication,
-    ) {
-        if !replication.has_backlog {
-            self.master.had_replica.store(false, Ordering::Relaxed);
-            return self.look(connection, replication);
-        }
-        *self.status.lock() = Status::Missing(Gap {
-            vouched_until: Instant::now() + VOUCHED_FOR,
-            ..gap
-        });
-        let replicas = match replication.is_listed || self.master.is_monitored {
-            true => MissingReplicas::Failing,
-            false => MissingReplicas::Gone,
-        };
-        self.master
-            .reports
-            .no_replica(connection, replicas, gap.since.elapsed());
+        processes.extend(run_id.map(|id| (id.clone(), Arc::downgrade(&master))));
+        master
     }
 }
 
-impl Connection {
-    /// Starts waiting for a replica if the new connection's `INFO` suggests one. Fails if a proxy hangs
-    /// up on `WAIT`, so that the caller falls back to RESP2, which never sends it.
-    pub(crate) async fn expect_replicas(&self, deadline: Instant) -> Result<(), Fault> {
-        let ReplicaWait::Automatic(automatic) = &self.replicas else {
-            return Ok(());
+impl Automatic {
+    pub(crate) fn new(masters: &Arc<Masters>) -> Arc<Self> {
+        Arc::new(Self {
+            masters: Arc::clone(masters),
+            master: OnceLock::new(),
+        })
+    }
+
+    /// Returns the server's process, unless there is nothing to decide.
+    fn master(&self) -> Option<&Master> {
+        let is_sharded = self.masters.is_sharded.load(Ordering::Relaxed);
+        self.master.get().filter(|_| !is_sharded).map(|it| &**it)
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Option<T> {
+        Some(read(&self.master()?.state.lock()))
+    }
+
+    /// Changes the state, and wakes the callers that are waiting for that.
+    fn update(&self, connection: &Connection, change: impl FnOnce(&mut State)) {
+        let Some(master) = self.master() else {
+            return;
         };
-        automatic.look(self, &self.info.replication);
-        if automatic.required().is_none() {
-            return Ok(());
+        let mut state = master.state.lock();
+        let (had_replica, was_missing) = (state.had_replica(), state.missing_since().is_some());
+        change(&mut state);
+        if state.had_replica() != had_replica {
+            (self.masters.had_replica).store(!had_replica, Ordering::Relaxed);
         }
-        // This returns immediately, and any reply will do.
-        let wait = redis::cmd("WAIT").arg(0).arg(1).take();
-        match self.request(&wait, deadline).await {
-            Err(fault) if !fault.is_error_reply() => Err(fault),
-            _ => Ok(()),
+        let has_stopped_waiting = was_missing && !state.expects_replica();
+        drop(state);
+        // The wakers may run user code, which can panic.
+        catch_panic(|| master.changed.notify_waiters());
+        if has_stopped_waiting {
+            self.masters.reports.gap_ended(connection, "none");
         }
     }
 
-    /// Asks in the background whether the master has gained a replica, if that is due.
-    pub(crate) fn look_for_replicas(self: &Arc<Self>) {
-        let ReplicaWait::Automatic(automatic) = &self.replicas else {
+    pub(super) fn expects_replica(&self) -> bool {
+        self.read(State::expects_replica).unwrap_or(false)
+    }
+
+    pub(super) fn look_need(&self) -> LookNeed {
+        let need = self.read(|state| state.look_need(Instant::now()));
+        need.unwrap_or(LookNeed::None)
+    }
+
+    /// Records what the server has reported in a look that was requested at `asked`.
+    pub(super) fn on_look(&self, connection: &Connection, info: &ServerInfo, asked: Instant) {
+        self.master
+            .get_or_init(|| self.masters.process(info.run_id.as_ref(), asked));
+        if info.replicas == Replicas::WithoutBacklog {
+            let why = "its INFO reports no replication backlog, and wait_for_replicas is not set";
+            self.masters.reports.cannot_wait(connection, why);
+        }
+        self.update(connection, |state| state.on_look(info.replicas, asked));
+        if self.read(State::may_have_missed_failover) == Some(true) {
+            (connection.health).set_may_be_demoted(connection.receives_grants);
+        }
+    }
+
+    /// Records the outcome of a `WAIT`, and returns what its callers are told.
+    pub(super) fn on_waited(&self, connection: &Connection, outcome: Outcome) -> Outcome {
+        match &outcome {
+            Ok(waited) => {
+                self.masters.wait_answered.set();
+                if let Waited::TooFew(_) = waited {
+                    self.update(connection, |state| state.on_timeout(Instant::now()));
+                }
+            }
+            Err(fault) if self.masters.wait_answered.is_refusal(fault) => {
+                self.masters.reports.cannot_wait(connection, &fault.cause);
+                self.update(connection, State::on_wait_refused);
+                return Ok(Waited::Skipped);
+            }
+            Err(fault) if is_wait_on_a_replica(fault) => connection.health.set_may_be_demoted(true),
+            Err(_) => {}
+        }
+        outcome
+    }
+
+    /// Records that a replica has confirmed a new write.
+    pub(super) fn on_confirmed(&self, connection: &Connection) {
+        if self.read(State::missing_since).flatten().is_some() {
+            self.update(connection, State::on_confirmed);
+        }
+        // The gap may have been that of an earlier master.
+        self.masters.reports.gap_ended(connection, "confirming");
+    }
+
+    /// Waits until the writes that have been answered on the connection count.
+    pub(super) async fn confirm(
+        self: &Arc<Self>,
+        connection: &Arc<Connection>,
+        deadlines: Option<Deadlines>,
+    ) -> Result<Proof, Fault> {
+        let Some(master) = self.master() else {
+            return Ok(Proof::NoReplica);
+        };
+        let (answered, required) = (Instant::now(), self.masters.required);
+        let give_up_at = deadlines.map(|it| connection.allow_for_wait(required, it.witness));
+        let mut timed_out = pin!(when(give_up_at.map(pause_aware_sleep)));
+        let mut wait = pin!(Fuse::terminated());
+        loop {
+            let changed = master.changed.notified();
+            let step = master.state.lock().next_step(answered, Instant::now());
+            let is_race = !matches!(step, Step::Wait);
+            let (should_wait, until) = match step {
+                Step::Accept => {
+                    self.report_unreplicated(connection);
+                    return Ok(Proof::NoReplica);
+                }
+                Step::Wait => (true, None),
+                Step::Race {
+                    should_wait,
+                    should_ask,
+                    until,
+                } => {
+                    if should_ask {
+                        self.ask_witness(connection);
+                    }
+                    (should_wait, until)
+                }
+                Step::Reject(fault) if wait.is_terminated() => {
+                    return Err(self.no_witness(connection, Some(fault)));
+                }
+                Step::Reject(_) => (false, None),
+            };
+            if is_race {
+                connection.look_if_useful();
+            }
+            if should_wait && wait.is_terminated() {
+                let deadline = deadlines.map(|it| it.replicas);
+                wait.set(connection.wait(required, deadline).fuse());
+            }
+            let pause = until.map(|time| sleep(time - Instant::now()));
+            tokio::select! {
+                biased;
+                waited = &mut wait, if !wait.is_terminated() => {
+                    if let Waited::Confirmed = waited? {
+                        return Ok(Proof::Replica);
+                    }
+                }
+                () = changed, if is_race => {}
+                () = &mut timed_out, if is_race => {
+                    let fault = self.read(|state| state.last_no().cloned());
+                    return Err(self.no_witness(connection, fault.flatten()));
+                }
+                () = when(pause) => {}
+            }
+        }
+    }
+
+    /// Puts the question on the watchdog, because the caller's runtime may be blocked before the answer
+    /// arrives, and renewals depend on it too (P4).
+    fn ask_witness(self: &Arc<Self>, connection: &Arc<Connection>) {
+        let closed = Answer::Unknown(connection.health.no_reply("the locker has been closed"));
+        let (this, asking) = (Arc::clone(self), Arc::clone(connection));
+        // The state also needs an answer if the task panics or never runs.
+        let mut answer = DropGuard::new(closed, move |answer| {
+            if let Answer::Replaced(_) = answer {
+                asking.health.set_may_be_demoted(true);
+            }
+            this.update(&asking, |state| state.on_answer(answer, Instant::now()));
+        });
+        let Some(witness) = self.masters.witness.upgrade() else {
             return;
         };
-        let now = Instant::now();
-        match &mut *automatic.status.lock() {
-            Status::Absent { look_at } if *look_at <= now => *look_at = now + LOOK_SOON,
-            _ => return,
-        }
-        let (this, automatic) = (Arc::clone(self), Arc::clone(automatic));
-        spawn_boxed_on(&self.transport.runtime, async move {
-            let deadline = now + automatic.required.command_timeout;
-            if let Ok(info) = this.fetch_info(deadline).await {
-                automatic.look(&this, &info.replication);
-            }
+        let (runtime, connection) = (witness.watchdog(), Arc::clone(connection));
+        spawn_boxed_on(&runtime.unwrap_or_else(Handle::current), async move {
+            *answer = witness.ask(&connection).await;
         });
     }
 
-    /// Stops waiting for replicas on all connections to this address, because it leads to several masters.
-    pub(crate) fn set_sharded(&self) {
-        if let ReplicaWait::Automatic(automatic) = &self.replicas {
-            if automatic.required().is_some() {
-                automatic.cannot_wait(self, "a proxy spreads the keys over several servers");
-            }
-            automatic.master.is_sharded.store(true, Ordering::Relaxed);
+    /// Creates the fault for a write that does not count. `no` is why the witness did not vouch.
+    fn no_witness(&self, connection: &Connection, no: Option<Fault>) -> Fault {
+        let why = match no {
+            Some(fault) => fault.cause.to_string(),
+            None if self.masters.is_monitored => "too few other servers answered in time".into(),
+            None => "no new connection to its address opened in time".into(),
+        };
+        connection.unconfirmed(TooFewReplicas::NoWitness(why))
+    }
+
+    fn report_unreplicated(&self, connection: &Arc<Connection>) {
+        let gap = |state: &State| {
+            let since = state.missing_since()?;
+            Some((since, state.is_listed(), state.had_replica()))
+        };
+        let Some((since, is_listed, had_replica)) = self.read(gap).flatten() else {
+            return;
+        };
+        // An atomic slot migration leaves a backlog on a master that never had a replica.
+        let replicas = if !had_replica && !connection.info().has_replicated {
+            None
+        } else if is_listed || self.masters.is_monitored {
+            Some(MissingReplicas::Failing)
+        } else {
+            Some(MissingReplicas::Gone)
+        };
+        self.masters.reports.no_replica(connection, replicas, since);
+    }
+
+    /// Fails if a proxy hangs up on `WAIT`, so that the caller falls back to RESP2, which never sends it.
+    pub(super) async fn try_wait(
+        &self,
+        connection: &Connection,
+        deadline: tokio::time::Instant,
+    ) -> Result<(), Fault> {
+        // This returns immediately.
+        let wait = redis::cmd("WAIT").arg(0).arg(1).take();
+        match connection.request(&wait, deadline).await {
+            Ok(_) => self.masters.wait_answered.set(),
+            Err(fault) if fault.is_error_reply() => {}
+            Err(fault) => return Err(fault),
         }
+        Ok(())
+    }
+
+    /// Stops waiting for replicas on all connections to this address, because it leads to several masters.
+    pub(super) fn set_sharded(&self, connection: &Connection) {
+        if self.expects_replica() {
+            let why = "a proxy spreads the keys over several servers";
+            self.masters.reports.cannot_wait(connection, why);
+        }
+        self.masters.is_sharded.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Waits for the timer, or forever if there is none.
+async fn when(timer: Option<impl Future<Output = ()>>) {
+    match timer {
+        Some(timer) => timer.await,
+        None => pending().await,
     }
 }

@@ -13,7 +13,6 @@
 mod automatic;
 
 use std::collections::HashMap;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -65,8 +64,8 @@ impl RestartGrace {
         let grace = match self {
             Self::Off => None,
             // Holders cannot ask such a server either, so the period starts later.
-            Self::Automatic if connection.info.is_loading => return Ok(()),
-            Self::Automatic => automatic::grace(connection.server(), &connection.info),
+            Self::Automatic if connection.info().is_loading => return Ok(()),
+            Self::Automatic => automatic::grace(connection.server(), &connection.info()),
             Self::Explicit(explicit) => {
                 let end = explicit.fetch_end(connection, deadline).await?;
                 Some(InGrace::until(end, true))
@@ -77,20 +76,10 @@ impl RestartGrace {
     }
 }
 
-/// Sets the grace period of a connection that was opened while its server was loading. Fails if it
-/// still is.
-pub(crate) async fn begin_once_loaded(
-    connection: &Connection,
-    deadline: Instant,
-) -> Result<(), Fault> {
-    let info = connection.fetch_info(deadline).await?;
-    if info.is_loading {
-        let cause = io::Error::other("it is loading its data");
-        return Err(Fault::temporary(connection.server(), cause));
-    }
-    let grace = automatic::grace(connection.server(), &info);
+/// Sets the grace period of a connection that was opened while its server was loading.
+pub(crate) fn begin_once_loaded(connection: &Connection, info: &ServerInfo) {
+    let grace = automatic::grace(connection.server(), info);
     connection.grace.get_or_init(|| grace);
-    Ok(())
 }
 
 pub(crate) struct Explicit {
@@ -108,10 +97,10 @@ impl Explicit {
         connection: &Connection,
         deadline: Instant,
     ) -> Result<Instant, Fault> {
-        let info = match connection.info.uptime {
-            Some(_) => &connection.info,
-            None => &self.require_info(connection, deadline).await?,
-        };
+        let mut info = connection.info();
+        if info.uptime.is_none() {
+            info = Arc::new(self.require_info(connection, deadline).await?);
+        }
         let Some(uptime) = info.uptime else {
             let text =
                 "restart_grace needs uptime_in_seconds, but the server's INFO does not report it";

@@ -1,0 +1,176 @@
+//! Keeps a connection's [`ServerInfo`] up to date.
+//!
+//! A connection for locks *looks* at `INFO` in the round trip that enables pushes, and again before a
+//! grant if the answer is older than a minute. Over RESP2 it never does, because that may be a proxy
+//! which closes the connection on an unknown command.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::SetOnce;
+use tokio::time::Instant;
+
+use crate::backend::redis::connection::Connection;
+use crate::backend::redis::connection::error_class::{
+    is_forbidden, is_login_refused, is_rejection,
+};
+use crate::backend::redis::connection::info::{MAX_INFO_AGE, ServerInfo};
+use crate::backend::redis::connection::replicas::state::LookNeed;
+use crate::error::Fault;
+use crate::util::panic::catch_panic;
+use crate::util::task::spawn_boxed_on;
+
+/// Whether the server at an address answers a command that a protection depends on.
+#[derive(Default)]
+pub(super) struct Answered(AtomicBool);
+
+impl Answered {
+    pub(super) fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns `true` if the error means that we have to do without the command. An unknown error from
+    /// a server that has answered before is an outage, such as a proxy's that has lost its server.
+    pub(super) fn is_refusal(&self, fault: &Fault) -> bool {
+        let is_unknown = is_rejection(fault) && !is_login_refused(fault);
+        is_forbidden(fault) || (is_unknown && !self.0.load(Ordering::Relaxed))
+    }
+}
+
+/// What the looks of all connections to one address share.
+#[derive(Default)]
+pub(crate) struct Inspector {
+    timeout: Duration,
+    info_answered: Answered,
+}
+
+impl Inspector {
+    pub(crate) fn new(timeout: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            timeout,
+            info_answered: Answered::default(),
+        })
+    }
+}
+
+/// The looks of one connection.
+pub(super) struct Looks {
+    inspector: Arc<Inspector>,
+    /// The newest answer, and when it arrived. There is no time if the connection does not look.
+    newest: Mutex<(Arc<ServerInfo>, Option<Instant>)>,
+    /// The outcome of the look that is in flight, or of the last one.
+    outcome: Mutex<Option<Arc<SetOnce<Result<(), Fault>>>>>,
+}
+
+impl Looks {
+    pub(super) fn new(inspector: Arc<Inspector>) -> Self {
+        Self {
+            inspector,
+            newest: Mutex::default(),
+            outcome: Mutex::default(),
+        }
+    }
+}
+
+/// An answer that has not been recorded yet.
+pub(crate) struct Look {
+    info: ServerInfo,
+    asked: std::time::Instant,
+}
+
+impl Connection {
+    /// Returns what the server has last reported on this connection.
+    pub(crate) fn info(&self) -> Arc<ServerInfo> {
+        Arc::clone(&self.looks.newest.lock().0)
+    }
+
+    /// Like [`info`](Self::info), but returns `None` if that is too old for a grant.
+    pub(crate) fn recent_info(self: &Arc<Self>) -> Option<Arc<ServerInfo>> {
+        let (info, arrived) = self.looks.newest.lock().clone();
+        let is_old = arrived.is_some_and(|time| time.elapsed() >= MAX_INFO_AGE);
+        (!is_old && self.look_if_useful() != LookNeed::BeforeGrant).then_some(info)
+    }
+
+    /// Looks in the background if something about the replicas may have changed.
+    pub(crate) fn look_if_useful(self: &Arc<Self>) -> LookNeed {
+        let need = self.replicas.look_need();
+        if need != LookNeed::None {
+            self.spawn_look(Instant::now());
+        }
+        need
+    }
+
+    /// Looks again, and returns the new answer. Concurrent callers share one look.
+    pub(crate) async fn look_again(
+        self: &Arc<Self>,
+        deadline: Instant,
+    ) -> Result<Arc<ServerInfo>, Fault> {
+        let (before, requested) = (self.health.snapshot(), Instant::now());
+        let outcome = self.spawn_look(deadline);
+        tokio::select! {
+            biased;
+            outcome = outcome.wait() => outcome.clone().map(|()| self.info()),
+            () = self.health.timed_out(requested, before.extend_deadline(deadline)) => {
+                Err(self.health.give_up(before))
+            }
+        }
+    }
+
+    /// Starts a look, unless one is in flight. It has its own task, so that no caller depends on another
+    /// being polled (P9).
+    fn spawn_look(self: &Arc<Self>, deadline: Instant) -> Arc<SetOnce<Result<(), Fault>>> {
+        let mut last = self.looks.outcome.lock();
+        if let Some(in_flight) = last.as_ref().filter(|outcome| !outcome.initialized()) {
+            return Arc::clone(in_flight);
+        }
+        let outcome = Arc::clone(last.insert(Arc::default()));
+        drop(last);
+        let deadline = deadline.max(Instant::now() + self.looks.inspector.timeout);
+        let (this, sender) = (Arc::clone(self), Arc::clone(&outcome));
+        spawn_boxed_on(&self.transport.runtime, async move {
+            let outcome = this.look(deadline).await.map(|look| this.record(look));
+            // The wakers may run user code, which can panic.
+            catch_panic(|| sender.set(outcome));
+        });
+        outcome
+    }
+
+    /// Asks the server about itself. If it refuses, what it has reported earlier still holds.
+    pub(crate) async fn look(&self, deadline: Instant) -> Result<Look, Fault> {
+        let (old, arrived) = self.looks.newest.lock().clone();
+        let asked = std::time::Instant::now();
+        let clock = async {
+            match (arrived, old.clock_error) {
+                (Some(_), None) => None,
+                _ => self.compare_clocks(deadline).await,
+            }
+        };
+        let (info, clock_error) = tokio::join!(biased; self.require_info(deadline), clock);
+        let answered = &self.looks.inspector.info_answered;
+        let info = match info.inspect(|_| answered.set()) {
+            Err(fault) if answered.is_refusal(&fault) => old.without_news(),
+            outcome => outcome?,
+        };
+        let info = ServerInfo {
+            clock_error,
+            ..info
+        };
+        Ok(Look { info, asked })
+    }
+
+    pub(crate) fn record(&self, Look { info, asked }: Look) {
+        let info = Arc::new(info);
+        // A grant that finds the new answer must also find that it has to wait for a replica.
+        self.on_replicas_seen(&info, asked);
+        *self.looks.newest.lock() = (info, Some(Instant::now()));
+    }
+
+    /// Reads `INFO`, even over RESP2. Fails if the server refuses.
+    pub(crate) async fn require_info(&self, deadline: Instant) -> Result<ServerInfo, Fault> {
+        let reply = self.request(&redis::cmd("INFO"), deadline).await?;
+        let info = redis::from_redis_value(reply);
+        Ok(info.map_or_else(|_| ServerInfo::default(), |it| ServerInfo::parse(&it)))
+    }
+}

@@ -1,0 +1,259 @@
+//! Sends `WAIT`.
+//!
+//! `WAIT` blocks its connection until the replicas acknowledge or it times out. For that reason,
+//! each connection has at most one `WAIT` in flight, which a background task sends on behalf of all
+//! callers.
+//!
+//! # Invariants
+//!
+//! - **W1** A caller gets the result of a `WAIT` that was sent on the same connection after the
+//!   caller asked for it.
+//! - **W2** No caller depends on another caller being polled (P9).
+//! - **W3** Other requests are delayed by at most one `WAIT`, and that delay does not count towards
+//!   their timeouts. Missing replicas therefore do not make a connection look dead (P13).
+
+use std::future::pending;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use redis::{Cmd, Value};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep};
+
+use crate::backend::redis::connection::Connection;
+use crate::error::{Fault, RefusalReason, TooFewReplicas};
+use crate::telemetry::metrics::measurement::Measurement;
+use crate::telemetry::metrics::record;
+use crate::util::panic::catch_panic;
+use crate::util::task::yield_once;
+
+/// The timeout for `WAIT` is the command timeout divided by this number.
+const WAITS_PER_COMMAND_TIMEOUT: u32 = 4;
+/// `WAIT` takes its timeout in milliseconds, and treats 0 as no timeout.
+const MIN_WAIT: Duration = Duration::from_millis(1);
+/// `WAIT` delays the releases and heartbeats behind it, so it is kept short even if
+/// `command_timeout` is long.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// How far a `WAIT` can overrun its timeout, given that we [wake the server](Connection::send_waking).
+const SERVER_DELAY: Duration = Duration::from_millis(150);
+/// More replicas than any master has, but few enough to be a valid argument everywhere.
+const IMPOSSIBLE_REPLICAS: u32 = 1000;
+/// How long after its timeout a `WAIT` has expired on a server that counts whole milliseconds.
+const FIRST_WAKE_UP: Duration = Duration::from_millis(3);
+/// This many pings cover most of a second, after which any server has had a tick.
+const MAX_WAKE_UPS: u32 = 9;
+
+/// How many replicas must confirm a write, and how quickly.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RequiredReplicas {
+    pub(crate) count: u32,
+    pub(crate) command_timeout: Duration,
+}
+
+impl RequiredReplicas {
+    /// Returns the timeout to pass to `WAIT`.
+    pub(super) fn timeout(self) -> Duration {
+        let timeout = self.command_timeout / WAITS_PER_COMMAND_TIMEOUT;
+        Duration::from_millis(timeout.clamp(MIN_WAIT, MAX_WAIT).as_millis() as u64)
+    }
+
+    /// Returns the longest time for which a `WAIT` can block its connection.
+    fn max_block(self) -> Duration {
+        self.timeout() + SERVER_DELAY
+    }
+}
+
+/// What a caller is told about its `WAIT`, unless that fails.
+#[derive(Clone)]
+pub(super) enum Waited {
+    Confirmed,
+    TooFew(TooFewReplicas),
+    /// The caller has to decide again whether it needs one.
+    Skipped,
+}
+
+pub(super) type Outcome = Result<Waited, Fault>;
+
+/// A caller that is waiting for the result of a `WAIT`.
+pub(crate) struct WaitCaller {
+    result: oneshot::Sender<Outcome>,
+    /// Whether the reply is awaited for as long as the caller needs it, rather than `command_timeout`.
+    is_patient: bool,
+}
+
+impl WaitCaller {
+    fn tell(self, outcome: Outcome) {
+        // The waker may run user code, which can panic.
+        catch_panic(|| self.result.send(outcome));
+    }
+}
+
+impl Connection {
+    /// Waits for a `WAIT` that covers every write that has been answered on this connection.
+    pub(super) async fn wait(
+        self: &Arc<Self>,
+        required: RequiredReplicas,
+        deadline: Option<Instant>,
+    ) -> Outcome {
+        let outcome = self.join_next_wait(required, deadline.is_none());
+        let Some(deadline) = deadline else {
+            return outcome.await;
+        };
+        let (before, requested_at) = (self.health.snapshot(), Instant::now());
+        let deadline = self.allow_for_wait(required, deadline);
+        tokio::select! {
+            biased;
+            outcome = outcome => outcome,
+            () = self.health.timed_out(requested_at, deadline) => Err(self.health.give_up(before)),
+        }
+    }
+
+    /// Extends a deadline by as much as a `WAIT` can take, so that even a caller with little time left
+    /// finds out how many replicas are missing.
+    pub(super) fn allow_for_wait(&self, required: RequiredReplicas, deadline: Instant) -> Instant {
+        deadline.max(self.health.earliest_deadline() + required.max_block())
+    }
+
+    async fn join_next_wait(
+        self: &Arc<Self>,
+        required: RequiredReplicas,
+        is_patient: bool,
+    ) -> Outcome {
+        let callers = self.replica_callers.get_or_init(|| {
+            let (sender, callers) = mpsc::unbounded_channel();
+            let task = serve_callers(Arc::downgrade(self), required, callers);
+            self.transport.spawn_for_any_worker(task);
+            sender
+        });
+        let (result, outcome) = oneshot::channel();
+        // If the task has exited, this drops `result`, and `outcome` returns an error.
+        let _ = callers.send(WaitCaller { result, is_patient });
+        let why = "the connection's tokio runtime has shut down";
+        outcome
+            .await
+            .unwrap_or_else(|_| Err(self.health.no_reply(why)))
+    }
+
+    /// Sends a `WAIT` for `count` replicas that returns almost immediately.
+    pub(crate) async fn probe_wait(&self, count: u32, deadline: Instant) -> Result<Value, Fault> {
+        let wait = wait_command(count, MIN_WAIT);
+        self.send_waking(self.request(&wait, deadline), MIN_WAIT)
+            .await
+    }
+
+    /// Fails if the server replies to `WAIT n` with `n` regardless of its replicas, as some proxies
+    /// do (P14), or with an error.
+    pub(crate) async fn refuse_fake_wait(&self, deadline: Instant) -> Result<(), Fault> {
+        match self.probe_wait(IMPOSSIBLE_REPLICAS, deadline).await? {
+            Value::Int(confirmed) if confirmed >= IMPOSSIBLE_REPLICAS.into() => {
+                let text = format!(
+                    "WAIT claims that {confirmed} replicas have confirmed, so a proxy is replying \
+                     without asking the server: connect to the server directly"
+                );
+                Err(self.refusal(text).because(RefusalReason::FakeWait))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Awaits the reply to a `WAIT`. Once its `timeout` has passed, this sends pings at doubling
+    /// intervals, because an idle server would only notice at its next tick, which can be a second away.
+    ///
+    /// One ping is not enough, because it can reach the server together with a delayed `WAIT`. The
+    /// pings do not wait for each other, because their replies are queued behind that `WAIT`.
+    async fn send_waking<T>(&self, wait: impl Future<Output = T>, timeout: Duration) -> T {
+        let wake = async {
+            sleep(timeout).await;
+            let pings = (0..MAX_WAKE_UPS).map(|round| async move {
+                sleep(FIRST_WAKE_UP * (1 << round)).await;
+                self.ping_unrecorded().await
+            });
+            join_all(pings).await;
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            reply = wait => reply,
+            never = wake => never,
+        }
+    }
+
+    /// Creates the fault for a server on which `WAIT` is not available.
+    pub(crate) fn missing_wait(&self, why: &str) -> Fault {
+        let text = format!("wait_for_replicas needs the command WAIT, but {why}");
+        self.refusal(text).because(RefusalReason::MissingCommand)
+    }
+
+    /// Sends one `WAIT` for the callers.
+    async fn send_wait(&self, required: RequiredReplicas, callers: &mut [WaitCaller]) -> Outcome {
+        let timeout = required.timeout();
+        let wait = wait_command(required.count, timeout);
+        let now = Instant::now();
+        // The server processes nothing else on this connection during the `WAIT`, so give other
+        // requests extra time (W3).
+        let _blocked = self.health.block_until(now + required.max_block());
+        let reply = if callers.iter().any(|caller| caller.is_patient) {
+            let all_gone = join_all(callers.iter_mut().map(|caller| caller.result.closed()));
+            // The next `WAIT` must not be sent while this one can still block the connection (W3).
+            let unwanted = join(all_gone, sleep(required.max_block()));
+            tokio::select! {
+                biased;
+                reply = self.send_waking(self.send_patiently(None, wait), timeout) => reply?,
+                _ = unwanted => return Err(self.health.no_reply("no answer in time")),
+            }
+        } else {
+            let request = self.request(&wait, now + required.command_timeout);
+            self.send_waking(request, timeout).await?
+        };
+        match reply {
+            Value::Int(confirmed) if confirmed >= required.count.into() => Ok(Waited::Confirmed),
+            Value::Int(confirmed) => {
+                record(Measurement::TooFewReplicas);
+                Ok(Waited::TooFew(TooFewReplicas::Count {
+                    confirmed,
+                    required: required.count,
+                    timeout,
+                }))
+            }
+            other => Err(self.unexpected(&other)),
+        }
+    }
+}
+
+fn wait_command(count: u32, timeout: Duration) -> Cmd {
+    let millis = timeout.as_millis() as u64;
+    redis::cmd("WAIT").arg(count).arg(millis).take()
+}
+
+/// Sends one `WAIT` at a time, each on behalf of all callers that have asked so far (W1). Exits
+/// when the connection is dropped.
+async fn serve_callers(
+    connection: Weak<Connection>,
+    required: RequiredReplicas,
+    mut requests: mpsc::UnboundedReceiver<WaitCaller>,
+) {
+    let mut callers = Vec::new();
+    while requests.recv_many(&mut callers, usize::MAX).await > 0 {
+        // The reply to a batch wakes its callers one by one, so let the others join this `WAIT`.
+        yield_once().await;
+        callers.extend(std::iter::from_fn(|| requests.try_recv().ok()));
+        callers.retain(|caller| !caller.result.is_closed());
+        if callers.is_empty() {
+            continue;
+        }
+        let Some(connection) = connection.upgrade() else {
+            return;
+        };
+        let outcome = connection.on_waited(connection.send_wait(required, &mut callers).await);
+        // These asked before the replicas were known to be missing, and would double the stall (W3).
+        while matches!(outcome, Ok(Waited::TooFew(_)))
+            && let Ok(caller) = requests.try_recv()
+        {
+            caller.tell(Ok(Waited::Skipped));
+        }
+        for caller in callers.drain(..) {
+            caller.tell(outcome.clone());
+        }
+    }
+}

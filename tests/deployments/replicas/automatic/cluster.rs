@@ -1,0 +1,71 @@
+//! The witness on a cluster, after masters that hold none of the locker's locks have changed.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redlease::{LockGuard, Locker};
+use testkit::{Cluster, ClusterOptions, Launch, Network, eventually, slot_of};
+
+use super::until_confirming;
+use crate::replicas::failover::{TTL, builder, hold, locks, overlaps, rivals};
+use crate::replicas::{DAY, assert_unconfirmed};
+
+async fn fail_over(cluster: &Cluster, master: usize) {
+    cluster.failover(cluster.replicas_of(master)[0]).await;
+    cluster.settled().await;
+}
+
+#[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn p14_a_node_that_has_been_demoted_does_not_vouch_for_a_master_that_is_cut_off() {
+    let network = Network::new();
+    let cluster = Cluster::with(&ClusterOptions {
+        launch: Launch::default().network(&network),
+        // A master that is cut off keeps serving for this long.
+        node_timeout: Duration::from_secs(6),
+        ..ClusterOptions::default()
+    });
+    let tag = cluster.key_at(0);
+    let name = format!("{{{tag}}}");
+    let connect = async |client: &str| {
+        let urls = network.urls(&cluster.nodes[..3], client);
+        builder(None).ttl(4 * TTL).cluster(urls).await.unwrap()
+    };
+    let inside = connect("inside").await;
+    let guards = hold(&locks(&inside, &name)).await;
+    fail_over(&cluster, 1).await;
+
+    network.partition(&[&cluster.nodes[0], &cluster.nodes[1]], &["inside"]);
+    let renewals = join_all(guards.iter().map(LockGuard::renew)).await;
+    renewals.into_iter().for_each(assert_unconfirmed);
+    let promoted = cluster.switched(slot_of(&tag), 0).await.master;
+    eventually("the promoted replica serves the slot", || {
+        let exists = cluster.nodes[promoted].query::<bool>(&["EXISTS", &tag]);
+        exists.is_ok()
+    })
+    .await;
+    let outside = connect("outside").await;
+    assert_eq!(overlaps(&guards, rivals(&outside, &name)).await, 0);
+}
+
+#[tokio::test]
+async fn p13_masters_that_have_replaced_the_others_vouch_for_a_master_without_replicas() {
+    let mut cluster = Cluster::start();
+    let name = format!("{{{}}}", cluster.key_at(0));
+    until_confirming(&cluster.nodes[0], &name);
+    let builder = Locker::builder().ttl(DAY);
+    let locker = builder.cluster(cluster.urls()).await.unwrap();
+    let guards = hold(&locks(&locker, &name)).await;
+    for master in [1, 2] {
+        fail_over(&cluster, master).await;
+    }
+
+    let replica = cluster.replicas_of(0)[0];
+    for node in [1, 2, replica] {
+        cluster.nodes[node].kill();
+    }
+    for guard in &guards {
+        guard.renew().await.unwrap();
+    }
+    hold(&locks(&locker, &format!("{name}:new"))).await;
+}
