@@ -21,17 +21,19 @@ pub enum Contender {
     RslockEager,
     AsyncRedisLock,
     Distkit,
+    Redissun,
 }
 
 impl Contender {
     /// The contenders in a normal run.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Floor,
         Self::Redlease,
         Self::Rslock,
         Self::RslockEager,
         Self::AsyncRedisLock,
         Self::Distkit,
+        Self::Redissun,
     ];
 
     /// The contenders when comparing with another build.
@@ -46,6 +48,7 @@ impl Contender {
             Self::RslockEager => "rslock, 10 ms",
             Self::AsyncRedisLock => "async-redis-lock",
             Self::Distkit => "distkit",
+            Self::Redissun => "redissun",
         }
     }
 
@@ -54,11 +57,15 @@ impl Contender {
         !Self::BUILDS.contains(&self)
     }
 
-    /// Returns `true` if it sends `SET` directly, rather than calling it from a script.
-    pub fn sends_set(self) -> bool {
+    /// Returns `true` if each `SET` that the server counts stands for one request.
+    ///
+    /// Most of these send `SET` directly. redissun's release script calls it to store a marker,
+    /// which the client then removes with a `DEL` request. Counting `DEL` instead would include the
+    /// calls from scripts.
+    pub fn has_request_per_set(self) -> bool {
         matches!(
             self,
-            Self::Floor | Self::Rslock | Self::RslockEager | Self::Distkit
+            Self::Floor | Self::Rslock | Self::RslockEager | Self::Distkit | Self::Redissun
         )
     }
 }

@@ -47,15 +47,14 @@ impl Counts {
     ///
     /// A request is a command that a client sends. `INFO commandstats` also counts the commands
     /// that scripts call, so they are distinguished by name. Scripts, connection commands and
-    /// channel commands are requests. `SET` is one too if the client sends it directly
-    /// (`sends_set`), in which case its scripts never call it.
-    pub fn requests_since(&self, earlier: &Self, sends_set: bool) -> u64 {
+    /// channel commands are requests. Whether `SET` counts depends on the client.
+    pub fn requests_since(&self, earlier: &Self, has_request_per_set: bool) -> u64 {
         let request = |name: &str| {
             let parent = name.split('|').next().unwrap_or(name);
             matches!(
                 parent,
                 "evalsha" | "eval" | "script" | "client" | "hello" | "subscribe" | "ping" | "wait"
-            ) || (name == "set" && sends_set)
+            ) || (name == "set" && has_request_per_set)
         };
         let requests = self.calls.iter().filter(|(name, _)| request(name));
         requests

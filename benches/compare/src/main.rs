@@ -35,8 +35,8 @@ use scenario::{ONE_WAY_NEARBY, Scale, Scenario};
 use table::{Row, Setting};
 use testkit::Launch;
 
-/// Compares redlease with bare redis-rs, rslock, async-redis-lock and distkit, all in one run:
-/// the contenders take turns in short slices, and figures are compared within a round.
+/// Compares redlease with bare redis-rs, rslock, async-redis-lock, distkit and redissun, all in one
+/// run: the contenders take turns in short slices, and figures are compared within a round.
 ///
 /// Starts its own redis-servers on free loopback ports. Wants a release build and an idle machine.
 #[derive(Parser)]
@@ -186,13 +186,14 @@ fn setting(scale: Scale, contenders: &'static [Contender]) -> Result<Setting> {
         contenders,
         round_trip_millis: link.round_trip_millis()?,
         versions: format!(
-            "{}, {}; redlease {}, rslock {}, async-redis-lock {}, distkit {}",
+            "{}, {}; redlease {}, rslock {}, async-redis-lock {}, distkit {}, redissun {}",
             processor(),
             server.version()?,
             version("redlease")?,
             version("rslock")?,
             version("async-redis-lock")?,
             version("distkit")?,
+            version("redissun")?,
         ),
         run,
         command: format!(

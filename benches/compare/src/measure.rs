@@ -171,7 +171,7 @@ fn slice(case: &Case, contender: Contender, servers: &[Server], urls: &[String])
     let mut sample = sample(case.slice, reports)?;
     for (server, before) in servers.iter().zip(&before) {
         let after = Counts::of(server)?;
-        sample.requests += after.requests_since(before, contender.sends_set());
+        sample.requests += after.requests_since(before, contender.has_request_per_set());
         sample.server_cpu += after.cpu_since(before);
     }
     Ok(sample)

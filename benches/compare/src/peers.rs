@@ -8,10 +8,11 @@ use anyhow::{Result, bail};
 use async_redis_lock::{Locker, Options};
 use distkit::DistkitRedisKey;
 use distkit::lock::{LockGuardState, LockOptions, Mutex, MutexGuard};
+use redis::IntoConnectionInfo;
 use redis::aio::ConnectionManager;
 use rslock::{LockGuard, LockManager};
 
-use crate::contender::{Client, Lock, Renewing, Store};
+use crate::contender::{Client, Lock, Renewing, Store, TTL};
 
 /// rslock, with one `LockManager` per process. It uses `acquire`, which waits indefinitely, and
 /// `release().await`. rslock only renews locks inside `using`.
@@ -200,4 +201,50 @@ impl Renewing for Distkit {
     fn is_lost(guard: &MutexGuard) -> bool {
         guard.get_state() == LockGuardState::Lost
     }
+}
+
+/// redissun, with one `Client` per process and its default pool of connections. It uses the plain
+/// `Lock`, which has no fencing token, and `unlock().await`. Waiters are notified through pub/sub.
+#[derive(Clone)]
+pub struct Redissun(redissun::Client);
+
+impl Client for Redissun {
+    type Lock = redissun::Lock;
+
+    async fn connect(store: &Store) -> Result<Self> {
+        let builder = redissun::Client::builder().url(redissun_url(store)?);
+        Ok(Self(builder.lock_lease(TTL).build().await?))
+    }
+
+    /// Uses the client's TTL, because redissun does not renew a lock that has its own.
+    fn lock(&self, key: &str, _ttl: Duration) -> redissun::Lock {
+        self.0.lock(key)
+    }
+}
+
+impl Lock for redissun::Lock {
+    type Guard = redissun::LockGuard;
+
+    async fn acquire(&mut self) -> Result<Self::Guard> {
+        Ok(self.lock().await?)
+    }
+
+    async fn release(&mut self, guard: Self::Guard) -> Result<()> {
+        Ok(guard.unlock().await?)
+    }
+
+    async fn end_scope(&mut self, _guard: Self::Guard) -> Result<()> {
+        Ok(())
+    }
+}
+
+fn redissun_url(store: &Store) -> Result<String> {
+    Ok(match &store.urls[..] {
+        [seed, ..] if store.is_cluster => {
+            let seed = seed.as_str().into_connection_info()?;
+            format!("redis-cluster://{}", seed.addr())
+        }
+        [url] => url.clone(),
+        _ => bail!("redissun has one server, or a cluster"),
+    })
 }

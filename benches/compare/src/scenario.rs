@@ -96,7 +96,9 @@ pub struct Entry {
 }
 
 use Against::{Fixed, HighestPeer, LowestPeer};
-use Contender::{AsyncRedisLock, Distkit, Floor, OtherBuild, Redlease, Rslock, RslockEager};
+use Contender::{
+    AsyncRedisLock, Distkit, Floor, OtherBuild, Redissun, Redlease, Rslock, RslockEager,
+};
 
 pub const CYCLES_PER_SECOND: &str = "cycles/s";
 pub const HAND_OFF_MILLIS: &str = "mean hand-off, ms";
@@ -137,11 +139,18 @@ const fn figure(name: &'static str, of: fn(&Sample) -> f64, against: Option<Agai
 }
 
 /// The contenders for uncontended loads on a single server, a cluster and a quorum.
-const SINGLE: [Contender; 5] = [Floor, Redlease, Rslock, AsyncRedisLock, Distkit];
-const CLUSTER: [Contender; 2] = [Floor, Redlease];
+const SINGLE: [Contender; 6] = [Floor, Redlease, Rslock, AsyncRedisLock, Distkit, Redissun];
+const CLUSTER: [Contender; 3] = [Floor, Redlease, Redissun];
 const QUORUM: [Contender; 2] = [Redlease, Rslock];
 /// The contenders for contended loads.
-pub const WAITING: [Contender; 5] = [Redlease, Rslock, RslockEager, AsyncRedisLock, Distkit];
+pub const WAITING: [Contender; 6] = [
+    Redlease,
+    Rslock,
+    RslockEager,
+    AsyncRedisLock,
+    Distkit,
+    Redissun,
+];
 const WAITING_QUORUM: [Contender; 3] = [Redlease, Rslock, RslockEager];
 
 const NO_TIME: Duration = Duration::ZERO;
@@ -374,10 +383,10 @@ impl Scale {
 
     fn scoped_case(self, load: Scoped, delay: Option<Duration>) -> Case {
         let contenders = match load.names {
-            Names::New => &[Redlease, Rslock, AsyncRedisLock, Distkit][..],
+            Names::New => &[Redlease, Rslock, AsyncRedisLock, Distkit, Redissun][..],
             // async-redis-lock would find its own key still set, so we would only be measuring its
             // retry interval.
-            Names::OnePerTask => &[Redlease, Rslock, Distkit][..],
+            Names::OnePerTask => &[Redlease, Rslock, Distkit, Redissun][..],
         };
         Case {
             load: Load::Scoped(load),

@@ -106,7 +106,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
     Ok(format!(
         "# Benchmarks\n\n\
          The first two tables show how many times per second a lock can be acquired and released, with no \
-         work in between. Each row compares redlease with the fastest of rslock, async-redis-lock and distkit, \
+         work in between. Each row compares redlease with the fastest of the other crates, \
          or with bare redis-rs for the blocking API, replicas and Cluster. The ratio is redlease's rate divided by \
          the other's. The servers run without persistence, unless a row says otherwise.\n\n\
          ## Over a link\n\n\
@@ -182,15 +182,15 @@ pub fn readme_table(setting: &Setting, rows: &[Row]) -> Result<String> {
 const CONTENTION: &str = "\
 Several processes want the same key over loopback, and each holder keeps it for 5 ms. In the first two rows, \
 a task then rests for 10 ms. The handover time is the mean gap between one holder and the next. Fairness is \
-Jain's index of how often each task got the lock, where 1 means equally often. The other libraries poll. \
-rslock is shown with its default retry delay, and with a shorter one. async-redis-lock and distkit retry \
-every 10 ms.";
+Jain's index of how often each task got the lock, where 1 means equally often. redissun's plain `Lock` \
+is notified, and the other libraries poll. rslock is shown with its default retry delay, and with a shorter one. \
+async-redis-lock and distkit retry every 10 ms.";
 
 const NOTES: &str = "\
 - Every time redlease acquires a lock, it issues a fencing token, respects the queue of waiters, and starts \
 monitoring the lease. rslock and bare redis-rs (`SET NX`, plus a script to release) do none of this, and \
-async-redis-lock and distkit only start renewing the lease. None of them waits for a replica.\n\
-- redlease, async-redis-lock and distkit release a dropped guard in the background, so the caller only waits \
+the other crates only start renewing the lease.\n\
+- All crates except rslock release a dropped guard in the background, so the caller only waits \
 for one round trip. With rslock, bare redis-rs or `unlock().await`, the caller waits for two.\n\
 - distkit's `lock` waits for a timer tick of about 1 ms before its first request, so it only keeps up when \
 there are many tasks. Its `try_lock` does not have that delay, and is not measured.\n\

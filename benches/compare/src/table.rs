@@ -156,12 +156,14 @@ fn notes(setting: &Setting) -> String {
          per TTL. `lock` waits for a tick of tokio's timer before its first request, which limits a task to \
          about 1,000 cycles per second. Its `try_lock` does not have that delay. It supports neither fencing \
          nor a quorum.\n\
+         - **redissun** uses its plain `Lock`, with the default pool of 4 connections, and renews three times \
+         per TTL. Its waiters are notified through pub/sub. Its `FencedLock` and `FairLock` are not measured.\n\
          - The TTL is 10 s, unless the table says otherwise.\n\
          - The servers run without persistence, unless the load mentions `appendfsync always`. The \
          append-only file is then in the temporary directory, so set `TMPDIR` if that is not on a disk.\n\
          - Requests are counted with `INFO commandstats` and summed over all servers. They include \
-         scripts, connection and channel commands, and `SET` if the client sends it directly, but not the \
-         commands that scripts run. Server and client times are the user and system CPU time of those \
+         scripts, connection and channel commands, and `SET` or `DEL` if the client sends it directly, but not \
+         the commands that scripts run. Server and client times are the user and system CPU time of those \
          processes.\n\
          - A wait lasts from the call until it returns the guard. A hand-off lasts from the end of one \
          critical section to the start of the next. Jain's index measures fairness across all tasks, where \

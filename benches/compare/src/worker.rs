@@ -17,7 +17,7 @@ use crate::contender::{Client, Contender, Lock, Store, TTL};
 use crate::floor::Floor;
 use crate::hold::{self, Hold};
 use crate::load::{self, Cycles, Report};
-use crate::peers::{AsyncRedisLock, Distkit, Rslock, RslockEager};
+use crate::peers::{AsyncRedisLock, Distkit, Redissun, Rslock, RslockEager};
 use crate::polling::{self, Polling};
 use crate::scoped::{self, Scoped};
 use crate::semaphore::{self, Semaphore};
@@ -177,6 +177,7 @@ fn run_async(task: &Task) -> Result<Report> {
             (Contender::RslockEager, _) => cycles::<RslockEager>(task).await,
             (Contender::AsyncRedisLock, _) => cycles::<AsyncRedisLock>(task).await,
             (Contender::Distkit, _) => cycles::<Distkit>(task).await,
+            (Contender::Redissun, _) => cycles::<Redissun>(task).await,
         }
     })
 }
