@@ -14,6 +14,8 @@ pub enum Contender {
     /// Bare redis-rs: the least that a lock on Redis costs.
     Floor,
     Redlease,
+    /// redlease with `wait_for_replicas(0)`.
+    RedleaseNoWait,
     /// Another build of redlease, in its place when this one is asked to stand beside it.
     OtherBuild,
     Rslock,
@@ -22,18 +24,22 @@ pub enum Contender {
     AsyncRedisLock,
     Distkit,
     Redissun,
+    /// redissun with more connections than by default.
+    RedissunLargePool,
 }
 
 impl Contender {
     /// The contenders in a normal run.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 9] = [
         Self::Floor,
         Self::Redlease,
+        Self::RedleaseNoWait,
         Self::Rslock,
         Self::RslockEager,
         Self::AsyncRedisLock,
         Self::Distkit,
         Self::Redissun,
+        Self::RedissunLargePool,
     ];
 
     /// The contenders when comparing with another build.
@@ -43,18 +49,20 @@ impl Contender {
         match self {
             Self::Floor => "bare redis-rs",
             Self::Redlease => "redlease",
+            Self::RedleaseNoWait => "redlease, no wait",
             Self::OtherBuild => "the other build",
             Self::Rslock => "rslock",
             Self::RslockEager => "rslock, 10 ms",
             Self::AsyncRedisLock => "async-redis-lock",
             Self::Distkit => "distkit",
             Self::Redissun => "redissun",
+            Self::RedissunLargePool => "redissun, pool of 64",
         }
     }
 
     /// Returns `true` if it is another lock library.
     pub fn is_peer(self) -> bool {
-        !Self::BUILDS.contains(&self)
+        !Self::BUILDS.contains(&self) && self != Self::RedleaseNoWait
     }
 
     /// Returns `true` if each `SET` that the server counts stands for one request.
@@ -65,7 +73,12 @@ impl Contender {
     pub fn has_request_per_set(self) -> bool {
         matches!(
             self,
-            Self::Floor | Self::Rslock | Self::RslockEager | Self::Distkit | Self::Redissun
+            Self::Floor
+                | Self::Rslock
+                | Self::RslockEager
+                | Self::Distkit
+                | Self::Redissun
+                | Self::RedissunLargePool
         )
     }
 }
@@ -76,6 +89,8 @@ pub struct Store {
     /// The URL of a single server, or the URLs of a quorum or cluster.
     pub urls: Vec<String>,
     pub is_cluster: bool,
+    /// The loopback port of a sentinel that reports the single server's address.
+    pub sentinel_port: Option<u16>,
     /// Whether redlease's default of waiting for a replica is turned off.
     pub ignores_replicas: bool,
 }

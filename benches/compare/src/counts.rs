@@ -43,6 +43,12 @@ impl Counts {
         self.cpu.saturating_sub(earlier.cpu)
     }
 
+    /// Returns how often a command was called since an earlier count.
+    pub fn calls_since(&self, earlier: &Self, command: &str) -> u64 {
+        let calls = |counts: &Self| counts.calls.get(command).copied().unwrap_or_default();
+        calls(self) - calls(earlier)
+    }
+
     /// Returns the number of requests since an earlier count.
     ///
     /// A request is a command that a client sends. `INFO commandstats` also counts the commands
@@ -56,10 +62,8 @@ impl Counts {
                 "evalsha" | "eval" | "script" | "client" | "hello" | "subscribe" | "ping" | "wait"
             ) || (name == "set" && has_request_per_set)
         };
-        let requests = self.calls.iter().filter(|(name, _)| request(name));
-        requests
-            .map(|(name, calls)| calls - earlier.calls.get(name).copied().unwrap_or_default())
-            .sum()
+        let requests = self.calls.keys().filter(|name| request(name));
+        requests.map(|name| self.calls_since(earlier, name)).sum()
     }
 }
 

@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use testkit::NO_GRACE;
 
 use crate::figure::Spread;
 
@@ -45,8 +46,12 @@ impl Link {
         Ok(link)
     }
 
+    pub fn port(&self) -> u16 {
+        self.address.port()
+    }
+
     pub fn url(&self) -> String {
-        format!("redis://{}/", self.address)
+        format!("redis://{}/{NO_GRACE}", self.address)
     }
 
     /// Returns the median round-trip time of a `PING`.

@@ -6,6 +6,7 @@
 mod blocking;
 mod contender;
 mod counts;
+mod deployment;
 mod figure;
 mod floor;
 mod hold;
@@ -31,7 +32,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 
 use contender::Contender;
 use link::Link;
-use scenario::{ONE_WAY_NEARBY, Scale, Scenario};
+use scenario::{ONE_WAY_NEARBY, ONE_WAY_REPLICA, Scale, Scenario};
 use table::{Row, Setting};
 use testkit::Launch;
 
@@ -121,7 +122,9 @@ fn main() -> Result<()> {
     };
     let setting = setting(scale, contenders)?;
     let head = table::head(&setting);
-    println!("{}; {}\n\n{head}", setting.versions, setting.run);
+    println!("{}; {}", setting.versions, setting.run);
+    let round_trip = figure::text(setting.replica_round_trip_millis);
+    println!("With a replica across a link, each round trip takes {round_trip} ms.\n\n{head}");
     let start = Instant::now();
     let mut rows = Vec::new();
     for scenario in scenarios {
@@ -181,10 +184,11 @@ fn setting(scale: Scale, contenders: &'static [Contender]) -> Result<Setting> {
         run.push_str("; a debug build: the figures say nothing");
     }
     let server = Launch::default().start()?;
-    let link = Link::in_front_of(server.port, ONE_WAY_NEARBY)?;
+    let round_trip = |delay| Link::in_front_of(server.port, delay)?.round_trip_millis();
     Ok(Setting {
         contenders,
-        round_trip_millis: link.round_trip_millis()?,
+        round_trip_millis: round_trip(ONE_WAY_NEARBY)?,
+        replica_round_trip_millis: round_trip(ONE_WAY_REPLICA)?,
         versions: format!(
             "{}, {}; redlease {}, rslock {}, async-redis-lock {}, distkit {}, redissun {}",
             processor(),

@@ -2,16 +2,14 @@
 //! activity on the machine affects them all equally. Figures are compared within a round.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use testkit::{Cluster, ClusterOptions, Launch, Replicated, Server};
 
 use crate::contender::{Contender, Store};
 use crate::counts::Counts;
-use crate::link::Link;
+use crate::deployment::Deployment;
 use crate::load::{Held, Report, now};
 use crate::worker::{Load, Task, Worker};
 
@@ -26,13 +24,12 @@ pub struct Case {
     pub servers: usize,
     /// Whether the servers form a cluster, with the slots divided between them.
     pub is_cluster: bool,
-    /// Whether the single server has a replica.
+    /// Whether each server has a replica.
     pub has_replica: bool,
-    /// Whether standalone servers run with `appendfsync always`. Otherwise, they persist nothing.
-    pub is_persistent: bool,
-    /// Whether redlease's default of waiting for a replica is turned off.
-    pub ignores_replicas: bool,
-    /// The one-way delay of the link to each server, or `None` for a direct loopback connection.
+    /// Additional arguments for the servers, which persist nothing by default.
+    pub server_arguments: &'static [&'static str],
+    /// The one-way delay of the link to each server, or `None` for a direct loopback connection. A
+    /// replica reaches its master through the same link as the clients.
     pub delay: Option<Duration>,
     /// Whether each process is next to one of the servers, and only uses the links to the others.
     pub has_regions: bool,
@@ -69,42 +66,14 @@ pub type Samples = BTreeMap<Contender, Vec<Sample>>;
 
 /// Runs a case on its own set of servers.
 pub fn run(case: &Case) -> Result<Samples> {
-    let servers = if case.is_cluster {
-        Cluster::with(&ClusterOptions {
-            masters: u16::try_from(case.servers)?,
-            replicas: 0,
-            ..ClusterOptions::default()
-        })
-        .nodes
-    } else if case.has_replica {
-        Replicated::start(1).servers
-    } else {
-        let launch = match case.is_persistent {
-            true => Launch::with(&["--appendonly", "yes", "--appendfsync", "always"]),
-            false => Launch::default(),
-        };
-        (0..case.servers)
-            .map(|_| launch.clone().start())
-            .collect::<io::Result<Vec<_>>>()?
-    };
-    // The replica is not used directly or included in the counts.
-    let servers = &servers[..case.servers];
-    let links = case.delay.map(|delay| {
-        let links = servers.iter().map(|one| Link::in_front_of(one.port, delay));
-        links.collect::<io::Result<Vec<_>>>()
-    });
-    let links = links.transpose()?;
-    let urls: Vec<String> = match &links {
-        None => servers.iter().map(Server::url).collect(),
-        Some(links) => links.iter().map(Link::url).collect(),
-    };
+    let deployment = Deployment::start(case)?;
     let mut samples = Samples::new();
     for round in 0..case.rounds {
         let mut order = case.contenders.clone();
         let turn = round % order.len();
         order.rotate_left(turn);
         for contender in order {
-            let sample = slice(case, contender, servers, &urls)
+            let sample = slice(case, contender, &deployment)
                 .with_context(|| format!("{} in round {round}", contender.name()))?;
             samples.entry(contender).or_default().push(sample);
         }
@@ -112,7 +81,8 @@ pub fn run(case: &Case) -> Result<Samples> {
     Ok(samples)
 }
 
-fn slice(case: &Case, contender: Contender, servers: &[Server], urls: &[String]) -> Result<Sample> {
+fn slice(case: &Case, contender: Contender, deployment: &Deployment) -> Result<Sample> {
+    let servers = &deployment.masters;
     let mut load = case.load.clone();
     if let Load::Cycles(cycles) = &mut load
         && let Some(key) = &mut cycles.key
@@ -127,20 +97,21 @@ fn slice(case: &Case, contender: Contender, servers: &[Server], urls: &[String])
                 Contender::OtherBuild => case.other_build.as_deref(),
                 _ => None,
             };
-            let mut urls = urls.to_vec();
+            let mut urls = deployment.urls.clone();
             if case.has_regions {
                 let near = process % servers.len();
                 urls[near] = servers[near].url();
             }
             let task = Task {
                 contender: match contender {
-                    Contender::OtherBuild => Contender::Redlease,
+                    Contender::OtherBuild | Contender::RedleaseNoWait => Contender::Redlease,
                     this => this,
                 },
                 store: Store {
                     urls,
                     is_cluster: case.is_cluster,
-                    ignores_replicas: case.ignores_replicas,
+                    sentinel_port: deployment.sentinel.as_ref().map(|sentinel| sentinel.port),
+                    ignores_replicas: contender == Contender::RedleaseNoWait,
                 },
                 load: load.clone(),
                 process,
@@ -169,12 +140,33 @@ fn slice(case: &Case, contender: Contender, servers: &[Server], urls: &[String])
         servers[0].thaw();
     }
     let mut sample = sample(case.slice, reports)?;
+    let mut waits = 0;
     for (server, before) in servers.iter().zip(&before) {
         let after = Counts::of(server)?;
         sample.requests += after.requests_since(before, contender.has_request_per_set());
         sample.server_cpu += after.cpu_since(before);
+        waits += after.calls_since(before, "wait");
+    }
+    if case.has_replica {
+        check_waits(contender, waits, sample.acquired)?;
     }
     Ok(sample)
+}
+
+/// Fails unless the masters received the `WAIT`s that the contender is said to send. A library that
+/// has not noticed the replica would otherwise just look fast.
+fn check_waits(contender: Contender, waits: u64, acquired: u64) -> Result<()> {
+    let is_expected = match contender {
+        // Concurrent calls share a `WAIT`.
+        Contender::Redlease | Contender::OtherBuild => waits > 0,
+        Contender::Redissun | Contender::RedissunLargePool => waits >= acquired,
+        _ => waits == 0,
+    };
+    ensure!(
+        is_expected,
+        "unexpected number of WAITs: {waits} for {acquired} acquisitions"
+    );
+    Ok(())
 }
 
 fn sample(slice: Duration, reports: Vec<Report>) -> Result<Sample> {

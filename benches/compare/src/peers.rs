@@ -11,6 +11,7 @@ use distkit::lock::{LockGuardState, LockOptions, Mutex, MutexGuard};
 use redis::IntoConnectionInfo;
 use redis::aio::ConnectionManager;
 use rslock::{LockGuard, LockManager};
+use testkit::MASTER;
 
 use crate::contender::{Client, Lock, Renewing, Store, TTL};
 
@@ -203,17 +204,23 @@ impl Renewing for Distkit {
     }
 }
 
-/// redissun, with one `Client` per process and its default pool of connections. It uses the plain
-/// `Lock`, which has no fencing token, and `unlock().await`. Waiters are notified through pub/sub.
+/// redissun, with one `Client` per process and `POOL` connections. It uses the plain `Lock`, which
+/// has no fencing token, and `unlock().await`. Waiters are notified through pub/sub.
+///
+/// With a replica, each acquire and release blocks its connection with a `WAIT`. The size of the
+/// pool then limits the throughput, so a large pool is measured as well as the default.
 #[derive(Clone)]
-pub struct Redissun(redissun::Client);
+pub struct Redissun<const POOL: usize>(redissun::Client);
 
-impl Client for Redissun {
+pub const REDISSUN_DEFAULT_POOL: usize = 4;
+pub const REDISSUN_LARGE_POOL: usize = 64;
+
+impl<const POOL: usize> Client for Redissun<POOL> {
     type Lock = redissun::Lock;
 
     async fn connect(store: &Store) -> Result<Self> {
         let builder = redissun::Client::builder().url(redissun_url(store)?);
-        Ok(Self(builder.lock_lease(TTL).build().await?))
+        Ok(Self(builder.pool_size(POOL).lock_lease(TTL).build().await?))
     }
 
     /// Uses the client's TTL, because redissun does not renew a lock that has its own.
@@ -239,6 +246,12 @@ impl Lock for redissun::Lock {
 }
 
 fn redissun_url(store: &Store) -> Result<String> {
+    // With a plain URL, redissun does not wait for replicas.
+    if let Some(port) = store.sentinel_port {
+        return Ok(format!(
+            "redis-sentinel://127.0.0.1:{port}?sentinelServiceName={MASTER}"
+        ));
+    }
     Ok(match &store.urls[..] {
         [seed, ..] if store.is_cluster => {
             let seed = seed.as_str().into_connection_info()?;

@@ -9,16 +9,23 @@ use crate::contender::Contender;
 use crate::figure::text;
 use crate::scenario::Scenario::{
     self, Blocking, BlockingLink, Cluster, FourProcesses, HandOff, PersistentLink, Quorum,
-    QuorumContended, Replica, Requests, Scoped, ScopedLink, Uncontended, UncontendedLink,
+    QuorumContended, ReplicaLink, Requests, Scoped, ScopedLink, Uncontended, UncontendedLink,
 };
 use crate::scenario::{
-    CYCLES_PER_SECOND, HAND_OFF_MILLIS, JAINS_INDEX, REQUESTS_PER_ACQUISITION, SERVER_MICROS,
-    WAITING,
+    CYCLES_PER_SECOND, HAND_OFF_MILLIS, JAINS_INDEX, REPLICATED, REQUESTS_PER_ACQUISITION,
+    SERVER_MICROS, WAITING,
 };
 use crate::table::{Row, Setting};
 
 /// A row on the page: its name there, and its scenario and label in the full table.
 type Line = (&'static str, Scenario, &'static str);
+
+const WITH_A_REPLICA: [Line; 4] = [
+    ("1 task", ReplicaLink, "1 task"),
+    ("4 tasks", ReplicaLink, "4 tasks"),
+    ("16 tasks", ReplicaLink, "16 tasks"),
+    ("256 tasks", ReplicaLink, "256 tasks"),
+];
 
 const OVER_A_LINK: [Line; 12] = [
     ("a new name each time, 1 task", ScopedLink, "new names × 1"),
@@ -47,7 +54,7 @@ const OVER_A_LINK: [Line; 12] = [
     ("16 tasks", UncontendedLink, "16 tasks"),
 ];
 
-const ON_LOOPBACK: [Line; 12] = [
+const ON_LOOPBACK: [Line; 11] = [
     ("a new name each time, 1 task", Scoped, "new names × 1"),
     ("16 tasks", Scoped, "new names × 16"),
     ("256 tasks", Scoped, "new names × 256"),
@@ -60,7 +67,6 @@ const ON_LOOPBACK: [Line; 12] = [
         FourProcesses,
         "4 processes × 4",
     ),
-    ("one replica, 1 task", Replica, "1 task, awaited"),
     ("Cluster, 16 tasks", Cluster, "16 tasks"),
     ("quorum of 3, 1 task", Quorum, "of 3, 1 task"),
     (
@@ -105,11 +111,16 @@ const UNDER_CONTENTION: [(Line, &str); 4] = [
 pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
     Ok(format!(
         "# Benchmarks\n\n\
-         The first two tables show how many times per second a lock can be acquired and released, with no \
-         work in between. Each row compares redlease with the fastest of the other crates, \
-         or with bare redis-rs for the blocking API, replicas and Cluster. The ratio is redlease's rate divided by \
-         the other's. The servers run without persistence, unless a row says otherwise.\n\n\
+         The first three tables show how many times per second a lock can be acquired and released, with no \
+         work in between. The servers have no replica and no persistence, unless stated otherwise.\n\n\
+         ## With a replica\n\n\
+         A round trip takes {} ms to the master, and as long from there to the replica. Each task locks a new \
+         name and drops the guard. redlease and redissun wait for the replica, and redissun is also shown \
+         with more than its default 4 connections. rslock does not wait, and \"no wait\" is \
+         `wait_for_replicas(0)`.\n\n{}\n\
          ## Over a link\n\n\
+         This table and the next compare redlease with the fastest other crate, or with bare redis-rs for the \
+         blocking API and Cluster. The ratio is redlease's rate divided by the other's.\n\n\
          The round trip takes {} ms, which is typical within a data centre. The last two rows wait for \
          each release. The others just drop the guard.\n\n{}\n\
          ## On loopback\n\n\
@@ -118,7 +129,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
          ## Under contention\n\n\
          {CONTENTION}\n\n{}\n\
          ## What the figures mean\n\n\
-         {NOTES}\n{}\n{}\n\n\
+         {NOTES}\n{}\n\n\
          ## Method\n\n\
          Measured on {}; {}.\n\n\
          The libraries take turns within each round. The range shows the lowest and highest ratio in any \
@@ -128,12 +139,17 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
          ```sh\n{}\n```\n\n\
          ## Build cost\n\n\
          {BUILD_COST}\n",
+        text(setting.replica_round_trip_millis),
+        wide_table(
+            &REPLICATED,
+            &WITH_A_REPLICA.map(|line| (line, CYCLES_PER_SECOND)),
+            rows
+        )?,
         text(setting.round_trip_millis),
         table(&OVER_A_LINK, rows)?,
         table(&ON_LOOPBACK, rows)?,
-        contention_table(rows)?,
+        wide_table(&WAITING, &UNDER_CONTENTION, rows)?,
         cost_of_fencing(rows).context("no figures of the server's time")?,
-        cost_of_a_replica(rows).context("no figures with a replica")?,
         setting.versions,
         setting.run,
         setting.command,
@@ -206,26 +222,6 @@ blocking one 1,700. The library has 1.5 million, so the first release build take
 `benches/build_cost/count.sh` in the repository prints these counts. The compiler needs about 1 GB of \
 memory, and the README's program takes 7 MB when stripped, compared with 1.4 MB for bare redis-rs.";
 
-fn cost_of_a_replica(rows: &[Row]) -> Option<String> {
-    let share = |load: &str| {
-        let rate = |mode: &str| {
-            let row = find(
-                rows,
-                (Replica, &format!("{load}, {mode}"), CYCLES_PER_SECOND),
-            )?;
-            row.median(Contender::Redlease)
-        };
-        Some(text(rate("awaited")? / rate("ignored")?))
-    };
-    Some(format!(
-        "- Waiting for a replica keeps {} of the rate of `wait_for_replicas(0)` with 1 task, {} with 64, and \
-         {} of the handovers between 4 processes.",
-        share("1 task")?,
-        share("64 tasks")?,
-        share("one key, 4 processes")?,
-    ))
-}
-
 fn cost_of_fencing(rows: &[Row]) -> Option<String> {
     let row = find(rows, (Uncontended, "256 tasks", SERVER_MICROS))?;
     Some(format!(
@@ -248,14 +244,15 @@ fn table(lines: &[Line], rows: &[Row]) -> Result<String> {
     Ok(table)
 }
 
-fn contention_table(rows: &[Row]) -> Result<String> {
-    let columns = WAITING;
-    let names = columns.map(Contender::name).join(" | ");
+/// Returns a table with a column for each contender. Each line comes with the figure to show.
+fn wide_table(columns: &[Contender], lines: &[(Line, &str)], rows: &[Row]) -> Result<String> {
+    let names: Vec<_> = columns.iter().map(|column| column.name()).collect();
+    let names = names.join(" | ");
     let mut table = format!(
         "| load | {names} |\n|---|{}\n",
         "---:|".repeat(columns.len())
     );
-    for ((name, scenario, label), figure) in UNDER_CONTENTION {
+    for &((name, scenario, label), figure) in lines {
         let row = find(rows, (scenario, label, figure));
         let cells = columns.iter().map(|&column| row?.median(column).map(text));
         let cells = cells

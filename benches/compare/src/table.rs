@@ -14,6 +14,8 @@ pub struct Setting {
     pub contenders: &'static [Contender],
     /// The round-trip time of a `PING` over the short link.
     pub round_trip_millis: f64,
+    /// The same for each of the two links in the loads with a replica across a link.
+    pub replica_round_trip_millis: f64,
     pub versions: String,
     pub run: String,
     /// The command that repeats the measurements.
@@ -146,7 +148,8 @@ fn notes(setting: &Setting) -> String {
          - **bare redis-rs** is the baseline. It sends `SET NX PX` and a compare-and-delete script over one \
          multiplexed connection, without waiting, renewal or fencing. In the load with held locks, it \
          sends one compare-and-`PEXPIRE` script per lock, in pipelines of 100.\n\
-         - **redlease** uses its defaults, so every lock gets a fencing token and is renewed.\n\
+         - **redlease** uses its defaults, so every lock gets a fencing token and is renewed. \
+         **redlease, no wait** sets `wait_for_replicas(0)`.\n\
          - **rslock** uses its defaults, with `acquire` and `release().await`. Its waiters retry after a \
          random delay of up to 200 ms. **rslock, {} ms** uses a shorter delay, which gives the fastest \
          handovers. rslock has no fencing, and only renews a lock inside `using`.\n\
@@ -156,8 +159,12 @@ fn notes(setting: &Setting) -> String {
          per TTL. `lock` waits for a tick of tokio's timer before its first request, which limits a task to \
          about 1,000 cycles per second. Its `try_lock` does not have that delay. It supports neither fencing \
          nor a quorum.\n\
-         - **redissun** uses its plain `Lock`, with the default pool of 4 connections, and renews three times \
-         per TTL. Its waiters are notified through pub/sub. Its `FencedLock` and `FairLock` are not measured.\n\
+         - **redissun** uses its plain `Lock`, with the default pool of {} connections, and renews three times \
+         per TTL. Its waiters are notified through pub/sub. Its `FencedLock` and `FairLock` are not measured. \
+         With a replica, each acquire and release blocks a connection until the replica confirms it, so \
+         **redissun, pool of {}** has more connections.\n\
+         - Only redlease and redissun wait for a replica, which is checked by counting `WAIT` on the master. \
+         redissun does not wait with a plain URL, so it gets the same address from a sentinel.\n\
          - The TTL is 10 s, unless the table says otherwise.\n\
          - The servers run without persistence, unless the load mentions `appendfsync always`. The \
          append-only file is then in the temporary directory, so set `TMPDIR` if that is not on a disk.\n\
@@ -171,24 +178,31 @@ fn notes(setting: &Setting) -> String {
          - A frozen server has been stopped with a signal, and its connections are still open.\n\
          - Servers are reached over loopback, unless the load mentions a link. A link is a proxy on the same \
          machine that delays traffic in both directions. A `PING` over it takes {} ms, or 20 ms where the \
-         table says so.",
+         table says so. With a replica across a link, the guards are dropped, and a round trip takes {} ms \
+         both from the client to the master and from there to the replica.",
         peers::RSLOCK_EAGER_RETRY.as_millis(),
         peers::ASYNC_REDIS_LOCK_RETRY.as_millis(),
         peers::DISTKIT_RETRY.as_millis(),
+        peers::REDISSUN_DEFAULT_POOL,
+        peers::REDISSUN_LARGE_POOL,
         text(setting.round_trip_millis),
+        text(setting.replica_round_trip_millis),
     )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Contender::{AsyncRedisLock, Distkit, Floor, Redlease, Rslock, RslockEager};
+    use Contender::{
+        AsyncRedisLock, Distkit, Floor, Redlease, RedleaseNoWait, Rslock, RslockEager,
+    };
 
     #[test]
     fn the_best_peer_is_another_lock_library_that_has_a_figure() {
         let medians = [
             (Floor, 9.0),
             (Redlease, 1.0),
+            (RedleaseNoWait, 8.0),
             (Rslock, 3.0),
             (RslockEager, f64::NAN),
             (AsyncRedisLock, 2.0),
@@ -196,6 +210,6 @@ mod tests {
         ];
         assert_eq!(choose(Against::HighestPeer, &medians), Some(Distkit));
         assert_eq!(choose(Against::LowestPeer, &medians), Some(AsyncRedisLock));
-        assert_eq!(choose(Against::HighestPeer, &medians[..2]), None);
+        assert_eq!(choose(Against::HighestPeer, &medians[..3]), None);
     }
 }

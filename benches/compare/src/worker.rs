@@ -17,7 +17,10 @@ use crate::contender::{Client, Contender, Lock, Store, TTL};
 use crate::floor::Floor;
 use crate::hold::{self, Hold};
 use crate::load::{self, Cycles, Report};
-use crate::peers::{AsyncRedisLock, Distkit, Redissun, Rslock, RslockEager};
+use crate::peers::{
+    AsyncRedisLock, Distkit, REDISSUN_DEFAULT_POOL, REDISSUN_LARGE_POOL, Redissun, Rslock,
+    RslockEager,
+};
 use crate::polling::{self, Polling};
 use crate::scoped::{self, Scoped};
 use crate::semaphore::{self, Semaphore};
@@ -167,7 +170,9 @@ fn run_async(task: &Task) -> Result<Report> {
                 })
                 .await
             }
-            (Contender::OtherBuild, _) => bail!("another build has workers of its own"),
+            (Contender::OtherBuild | Contender::RedleaseNoWait, _) => {
+                bail!("{} runs as `Contender::Redlease`", task.contender.name())
+            }
             (Contender::Rslock | Contender::RslockEager, Load::Hold(_)) => {
                 bail!("rslock does not renew a guard")
             }
@@ -177,7 +182,10 @@ fn run_async(task: &Task) -> Result<Report> {
             (Contender::RslockEager, _) => cycles::<RslockEager>(task).await,
             (Contender::AsyncRedisLock, _) => cycles::<AsyncRedisLock>(task).await,
             (Contender::Distkit, _) => cycles::<Distkit>(task).await,
-            (Contender::Redissun, _) => cycles::<Redissun>(task).await,
+            (Contender::Redissun, _) => cycles::<Redissun<REDISSUN_DEFAULT_POOL>>(task).await,
+            (Contender::RedissunLargePool, _) => {
+                cycles::<Redissun<REDISSUN_LARGE_POOL>>(task).await
+            }
         }
     })
 }

@@ -1,5 +1,7 @@
 //! The scenarios, each with its loads, its contenders and the figures to report.
 
+mod replica;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,8 +16,13 @@ use crate::scoped::{Names, Scoped};
 use crate::semaphore::Semaphore;
 use crate::worker::Load;
 
+pub use replica::REPLICATED;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Scenario {
+    /// Guards are dropped, over a link to a master whose replica is across another: new names, with
+    /// 1, 4, 16 and 256 tasks
+    ReplicaLink,
     /// Guards are dropped, over a link: new names and the same name again, with 1, 16 and 256 tasks
     ScopedLink,
     /// The same on loopback
@@ -36,8 +43,8 @@ pub enum Scenario {
     QuorumFrozen,
     /// A cluster of 3 servers, each task its own key: 1, 16 and 128 tasks
     Cluster,
-    /// A server with one replica, without and with waiting for it, each task its own key: 1 and 64 tasks. And
-    /// one key for 4 processes
+    /// A server with one replica on loopback, each task its own key: 1 and 64 tasks. And one key for
+    /// 4 processes
     Replica,
     /// One key, 64 tasks of one process, nothing done while it is held
     OneProcess,
@@ -97,7 +104,8 @@ pub struct Entry {
 
 use Against::{Fixed, HighestPeer, LowestPeer};
 use Contender::{
-    AsyncRedisLock, Distkit, Floor, OtherBuild, Redissun, Redlease, Rslock, RslockEager,
+    AsyncRedisLock, Distkit, Floor, OtherBuild, Redissun, Redlease, RedleaseNoWait, Rslock,
+    RslockEager,
 };
 
 pub const CYCLES_PER_SECOND: &str = "cycles/s";
@@ -161,6 +169,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 const ONE_WAY: Duration = Duration::from_millis(10);
 /// The one-way delay of a link within a data centre. Sleeping and forwarding add to it.
 pub const ONE_WAY_NEARBY: Duration = Duration::from_micros(200);
+/// The one-way delay from a client to a master, and from there to its replica.
+pub const ONE_WAY_REPLICA: Duration = Duration::from_micros(500);
 
 impl Scenario {
     /// The scenarios that only redlease runs, which exist to compare two of its builds.
@@ -178,6 +188,7 @@ impl Scenario {
             Self::Quorum => "quorum, a key for each task",
             Self::Cluster => "cluster of 3, a key for each task",
             Self::Replica => "one replica",
+            Self::ReplicaLink => "replica across a link (rslock does not wait), by tasks",
             Self::QuorumFrozen => "quorum of 3, one server frozen",
             Self::OneProcess | Self::FourProcesses => "one key, empty section",
             Self::HandOff => "one key, 5 ms section, 10 ms rest",
@@ -221,7 +232,8 @@ impl Scenario {
                 vec![entry("1 task", case, [CYCLES, wait])]
             }
             Self::Cluster => [1, 16, 128].map(|tasks| scale.cluster(tasks)).into(),
-            Self::Replica => scale.replicas(),
+            Self::Replica => scale.replica_on_loopback(),
+            Self::ReplicaLink => scale.replica_link(),
             Self::OneProcess => {
                 let load = cycles(64, Some("one"));
                 let case = scale.one_server(1, load, &WAITING);
@@ -295,6 +307,9 @@ impl Entry {
             .filter(|one| *one == OtherBuild || self.case.contenders.contains(one))
             .collect();
         self.case.other_build = Some(program.to_owned());
+        // These figures only repeat another one, to compare it with a contender that is now absent.
+        self.figures
+            .retain(|figure| !matches!(figure.against, Some(Fixed(RedleaseNoWait))));
         for figure in &mut self.figures {
             figure.against = Some(Fixed(OtherBuild));
         }
@@ -320,8 +335,7 @@ impl Scale {
             servers: 1,
             is_cluster: false,
             has_replica: false,
-            is_persistent: false,
-            ignores_replicas: false,
+            server_arguments: &[],
             delay: None,
             has_regions: false,
             frozen: false,
@@ -377,7 +391,7 @@ impl Scale {
             names: Names::New,
         };
         let mut case = self.scoped_case(load, Some(ONE_WAY_NEARBY));
-        case.is_persistent = true;
+        case.server_arguments = &["--appendonly", "yes", "--appendfsync", "always"];
         entry(&load.label(), case, [CYCLES])
     }
 
@@ -466,42 +480,6 @@ impl Scale {
             figure("lost", Sample::lost, None),
         ];
         entry("1 process", case, figures)
-    }
-
-    fn replicas(self) -> Vec<Entry> {
-        let loads = [
-            ("1 task", 1, cycles(1, None)),
-            ("64 tasks", 1, cycles(64, None)),
-            ("one key, 4 processes", 4, cycles(1, Some("replica"))),
-        ];
-        let entries = loads.into_iter().flat_map(|(name, processes, load)| {
-            [false, true].map(|is_awaited| self.replica(name, processes, load.clone(), is_awaited))
-        });
-        entries.collect()
-    }
-
-    /// A server with one replica. The baseline never waits for it, so it shows whether two rows were
-    /// measured under the same conditions.
-    fn replica(self, name: &str, processes: usize, load: Cycles, is_awaited: bool) -> Entry {
-        // The baseline cannot wait for a lock.
-        let contenders: &[_] = match load.key {
-            Some(_) => &[Redlease],
-            None => &[Floor, Redlease],
-        };
-        let mut case = self.one_server(processes, load, contenders);
-        case.has_replica = true;
-        case.ignores_replicas = !is_awaited;
-        let rate = figure(
-            CYCLES_PER_SECOND,
-            Sample::cycles_per_second,
-            Some(Fixed(Floor)),
-        );
-        let requests = Figure {
-            against: Some(Fixed(Floor)),
-            ..REQUESTS
-        };
-        let mode = if is_awaited { "awaited" } else { "ignored" };
-        entry(&format!("{name}, {mode}"), case, [rate, requests])
     }
 
     /// Compares with the cluster client of redis-rs.
