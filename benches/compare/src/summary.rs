@@ -156,12 +156,12 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
     ))
 }
 
-/// Returns the README's table, which shows the best of the other libraries in each row.
+/// Returns the README's table, which shows the best of the other libraries in each row. The rows with
+/// a replica come first, because most production servers have one.
 pub fn readme_table(setting: &Setting, rows: &[Row]) -> Result<String> {
     let round_trip = text(setting.round_trip_millis);
-    let over_a_link = format!(
-        "Uncontended, a new name each time, over a {round_trip} ms link, 1 task (locks per second)"
-    );
+    let over_a_link =
+        format!("Without a replica, over a {round_trip} ms link, 1 task (locks per second)");
     let lines = [
         (
             &*over_a_link,
@@ -186,6 +186,20 @@ pub fn readme_table(setting: &Setting, rows: &[Row]) -> Result<String> {
     ];
     let mut table =
         "| load | redlease | best other crate | which crate |\n|---|---:|---:|---|\n".to_owned();
+    let round_trip = text(setting.replica_round_trip_millis);
+    let with_a_replica = format!(
+        "Uncontended, {round_trip} ms to the master and {round_trip} ms to its replica, 1 task (locks per second)"
+    );
+    for (name, label) in [
+        (&*with_a_replica, "1 task"),
+        ("The same with 16 tasks", "16 tasks"),
+        ("The same with 256 tasks", "256 tasks"),
+    ] {
+        let cells = find(rows, (ReplicaLink, label, CYCLES_PER_SECOND))
+            .and_then(readme_cells_with_a_replica)
+            .with_context(|| format!("no figures for the row '{name}'"))?;
+        writeln!(table, "| {name} | {cells} |")?;
+    }
     for (name, wanted) in lines {
         let cells = find(rows, wanted)
             .and_then(readme_cells)
@@ -291,5 +305,20 @@ fn readme_cells(row: &Row) -> Option<String> {
         text(ours),
         text(theirs),
         best.name()
+    ))
+}
+
+/// Compares with the faster setting of redissun, which is the only other crate that waits.
+fn readme_cells_with_a_replica(row: &Row) -> Option<String> {
+    let (best, theirs) = [Contender::Redissun, Contender::RedissunLargePool]
+        .into_iter()
+        .filter_map(|peer| Some((peer, row.median(peer)?)))
+        .max_by(|a, b| a.1.total_cmp(&b.1))?;
+    Some(format!(
+        "{} | {} | {} (rslock does not wait: {})",
+        text(row.median(Contender::Redlease)?),
+        text(theirs),
+        best.name(),
+        text(row.median(Contender::Rslock)?),
     ))
 }
