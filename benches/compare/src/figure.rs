@@ -76,11 +76,27 @@ impl Sample {
         quantile_millis(self.calls.clone(), 1.0)
     }
 
+    pub fn mean_call_millis(&self) -> f64 {
+        mean_millis(&self.calls)
+    }
+
+    pub fn mean_call_alone_millis(&self) -> f64 {
+        mean_millis(&self.calls_alone)
+    }
+
+    pub fn millis_added_by_poller(&self) -> f64 {
+        self.mean_call_millis() - self.mean_call_alone_millis()
+    }
+
     /// Returns the given quantile of the wait times, in ms.
     fn wait_at(&self, part: f64) -> f64 {
         let waits = self.held.iter().map(|held| held.from - held.asked);
         quantile_millis(waits.collect(), part)
     }
+}
+
+fn mean_millis(nanos: &[u64]) -> f64 {
+    nanos.iter().sum::<u64>() as f64 / nanos.len() as f64 / 1e6
 }
 
 fn quantile_millis(mut nanos: Vec<u64>, part: f64) -> f64 {
@@ -153,6 +169,7 @@ mod tests {
             acquired: counts.iter().sum(),
             held: Vec::new(),
             calls: Vec::new(),
+            calls_alone: Vec::new(),
             cpu: Duration::from_millis(1),
             resident: 2048.0,
             lost: 0,

@@ -40,6 +40,8 @@ pub struct Report {
     pub held: Vec<Held>,
     /// How long each call took in nanoseconds, including refused ones, if the load reports it.
     pub calls: Vec<u64>,
+    /// The same for the calls before a poller started, if the load has one.
+    pub calls_alone: Vec<u64>,
     /// The process's user and system CPU time over the duration of the load.
     pub cpu: Duration,
     /// The additional resident memory per held guard, in bytes.

@@ -13,6 +13,7 @@ mod hold;
 mod link;
 mod load;
 mod measure;
+mod neighbour;
 mod other_build;
 mod ours;
 mod peers;
@@ -43,8 +44,8 @@ use testkit::Launch;
 #[derive(Parser)]
 #[command(name = "compare", args_conflicts_with_subcommands = true)]
 struct Arguments {
-    /// What to measure. The default is everything, except that `quorum-polling` and
-    /// `semaphore-link` are only included with `--beside`
+    /// What to measure. The default is everything, except that the scenarios marked "redlease only"
+    /// are only included with `--beside`
     scenarios: Vec<Scenario>,
 
     /// A smoke run of a few seconds, whose figures say nothing

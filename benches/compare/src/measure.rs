@@ -54,6 +54,8 @@ pub struct Sample {
     pub held: Vec<Held>,
     /// How long each call took in nanoseconds, if the load reports it.
     pub calls: Vec<u64>,
+    /// The same for the calls before a poller started, if the load has one.
+    pub calls_alone: Vec<u64>,
     pub cpu: Duration,
     pub resident: f64,
     pub lost: u64,
@@ -176,6 +178,7 @@ fn sample(slice: Duration, reports: Vec<Report>) -> Result<Sample> {
         acquired: 0,
         held: Vec::new(),
         calls: Vec::new(),
+        calls_alone: Vec::new(),
         cpu: Duration::ZERO,
         resident: 0.0,
         lost: 0,
@@ -187,6 +190,7 @@ fn sample(slice: Duration, reports: Vec<Report>) -> Result<Sample> {
         sample.acquired += report.acquired;
         sample.held.extend(report.held);
         sample.calls.extend(report.calls);
+        sample.calls_alone.extend(report.calls_alone);
         sample.cpu += report.cpu;
         sample.resident += report.resident;
         sample.lost += report.lost;

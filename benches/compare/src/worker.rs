@@ -17,6 +17,8 @@ use crate::contender::{Client, Contender, Lock, Store, TTL};
 use crate::floor::Floor;
 use crate::hold::{self, Hold};
 use crate::load::{self, Cycles, Report};
+use crate::neighbour;
+use crate::ours::Committing;
 use crate::peers::{
     AsyncRedisLock, Distkit, REDISSUN_DEFAULT_POOL, REDISSUN_LARGE_POOL, Redissun, Rslock,
     RslockEager,
@@ -39,6 +41,10 @@ pub enum Load {
     Scoped(Scoped),
     /// Like `Scoped`, but synchronous, with one thread per task.
     Blocking(Scoped),
+    /// Like `Scoped`, but each holder also commits a write.
+    Commit(Scoped),
+    /// One task on its own key, without and then with a poller on the same locker.
+    Neighbour,
     Polling(Polling),
     Semaphore(Semaphore),
 }
@@ -158,6 +164,13 @@ fn run_async(task: &Task) -> Result<Report> {
             (Contender::Distkit, Load::Hold(hold)) => {
                 hold::run(connect::<Distkit>(task).await?, hold).await
             }
+            (Contender::Redlease, Load::Commit(_)) => cycles::<Committing>(task).await,
+            (Contender::Redlease, Load::Neighbour) => {
+                run_slice(task, async |locker, slice| {
+                    neighbour::run(locker, &task.store, slice).await
+                })
+                .await
+            }
             (Contender::Redlease, Load::Polling(load)) => {
                 run_slice(task, async |locker, slice| {
                     polling::run(locker, *load, slice).await
@@ -193,7 +206,7 @@ fn run_async(task: &Task) -> Result<Report> {
 async fn cycles<C: Client>(task: &Task) -> Result<Report> {
     run_slice(task, async |client: C, slice| match &task.load {
         Load::Cycles(cycles) => load::run(client, cycles, slice, task.process).await,
-        Load::Scoped(load) => scoped::run(client, *load, slice).await,
+        Load::Scoped(load) | Load::Commit(load) => scoped::run(client, *load, slice).await,
         other => bail!("{} does not support {other:?}", task.contender.name()),
     })
     .await

@@ -23,6 +23,12 @@ pub enum Scenario {
     /// Guards are dropped, over a link to a master whose replica is across another: new names, with
     /// 1, 4, 16 and 256 tasks
     ReplicaLink,
+    /// Over the same links: `commit`, handovers, the blocking API, permits and Cluster (redlease only)
+    ReplicaApi,
+    /// Over the same links: one task, without and with a poller on its locker (redlease only)
+    ReplicaPoller,
+    /// One task on servers with a replica, without and with `io-threads` (redlease only)
+    ReplicaIoThreads,
     /// Guards are dropped, over a link: new names and the same name again, with 1, 16 and 256 tasks
     ScopedLink,
     /// The same on loopback
@@ -59,9 +65,10 @@ pub enum Scenario {
     /// The same over links with a round trip of 20 ms
     QuorumLinks,
     /// One key on 3 servers, polled with `try_lock` by 6, 20 and 30 hosts that are each next to one
-    /// server
+    /// server (redlease only)
     QuorumPolling,
     /// One semaphore over a link, with tasks that take 1 to 4 permits and drop their guards
+    /// (redlease only)
     SemaphoreLink,
     /// 10,000 locks held and renewed
     Held,
@@ -174,7 +181,13 @@ pub const ONE_WAY_REPLICA: Duration = Duration::from_micros(500);
 
 impl Scenario {
     /// The scenarios that only redlease runs, which exist to compare two of its builds.
-    pub const REDLEASE_ONLY: [Self; 2] = [Self::QuorumPolling, Self::SemaphoreLink];
+    pub const REDLEASE_ONLY: [Self; 5] = [
+        Self::ReplicaApi,
+        Self::ReplicaPoller,
+        Self::ReplicaIoThreads,
+        Self::QuorumPolling,
+        Self::SemaphoreLink,
+    ];
 
     pub fn title(self) -> &'static str {
         match self {
@@ -189,6 +202,8 @@ impl Scenario {
             Self::Cluster => "cluster of 3, a key for each task",
             Self::Replica => "one replica",
             Self::ReplicaLink => "replica across a link (rslock does not wait), by tasks",
+            Self::ReplicaApi | Self::ReplicaPoller => "replica across a link",
+            Self::ReplicaIoThreads => "one replica, 1 task",
             Self::QuorumFrozen => "quorum of 3, one server frozen",
             Self::OneProcess | Self::FourProcesses => "one key, empty section",
             Self::HandOff => "one key, 5 ms section, 10 ms rest",
@@ -234,6 +249,9 @@ impl Scenario {
             Self::Cluster => [1, 16, 128].map(|tasks| scale.cluster(tasks)).into(),
             Self::Replica => scale.replica_on_loopback(),
             Self::ReplicaLink => scale.replica_link(),
+            Self::ReplicaApi => scale.replica_api(),
+            Self::ReplicaPoller => vec![scale.replica_poller()],
+            Self::ReplicaIoThreads => scale.replica_io_threads(),
             Self::OneProcess => {
                 let load = cycles(64, Some("one"));
                 let case = scale.one_server(1, load, &WAITING);

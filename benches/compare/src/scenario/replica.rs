@@ -1,13 +1,15 @@
 //! The loads on masters that have a replica.
 
 use super::{
-    Against::Fixed, CYCLES, Entry, Figure, ONE_WAY_REPLICA, REQUESTS, Scale, count, cycles, entry,
+    Against::Fixed, CYCLES, Entry, Figure, MEDIAN_CALL, ONE_WAY_REPLICA, REQUESTS, SHORT_SECTION,
+    Scale, count, cycles, entry, figure, timed,
 };
 use crate::contender::Contender::{
     self, Floor, Redissun, RedissunLargePool, Redlease, RedleaseNoWait, Rslock,
 };
-use crate::measure::Case;
+use crate::measure::{Case, Sample};
 use crate::scoped::{Names, Scoped};
+use crate::semaphore::Semaphore;
 use crate::worker::Load;
 
 /// The contenders with a replica across a link.
@@ -41,6 +43,82 @@ impl Scale {
             entry(&count(tasks, "task"), case, figures)
         });
         entries.into()
+    }
+
+    pub(super) fn replica_api(self) -> Vec<Entry> {
+        let case = |load| self.across_links(load, &[Redlease]);
+        let handovers = Case {
+            processes: 4,
+            ..case(Load::Cycles(timed(cycles(1, Some("handovers")))))
+        };
+        let mut entries = vec![
+            entry(
+                "acquire and commit, 1 task",
+                case(Load::Commit(new_names(1))),
+                [CYCLES],
+            ),
+            entry("handovers between 4 lockers", handovers, [CYCLES, REQUESTS]),
+        ];
+        for tasks in [1, 16] {
+            let blocking = case(Load::Blocking(new_names(tasks)));
+            let permits = case(Load::Semaphore(Semaphore {
+                tasks: tasks as u64,
+                // Just enough for 16 tasks, so that a call only waits for the servers.
+                limit: 40,
+                section: SHORT_SECTION,
+            }));
+            let cluster = Case {
+                servers: 3,
+                is_cluster: true,
+                ..case(Load::Scoped(new_names(tasks)))
+            };
+            let (threads, tasks) = (count(tasks, "thread"), count(tasks, "task"));
+            entries.extend([
+                entry(&format!("blocking API, {threads}"), blocking, [CYCLES]),
+                entry(&format!("permits, {tasks}"), permits, [CYCLES, MEDIAN_CALL]),
+                entry(&format!("cluster of 3, {tasks}"), cluster, [CYCLES]),
+            ]);
+        }
+        entries
+    }
+
+    pub(super) fn replica_poller(self) -> Entry {
+        let figures = [
+            figure("mean call alone, ms", Sample::mean_call_alone_millis, None),
+            figure(
+                "mean call with a poller, ms",
+                Sample::mean_call_millis,
+                None,
+            ),
+            figure(
+                "added by the poller, ms",
+                Sample::millis_added_by_poller,
+                None,
+            ),
+        ];
+        entry(
+            "1 task",
+            self.across_links(Load::Neighbour, &[Redlease]),
+            figures,
+        )
+    }
+
+    /// With I/O threads, an idle Redis 8.6 or later leaves a replica's acknowledgement until its next
+    /// tick.
+    pub(super) fn replica_io_threads(self) -> Vec<Entry> {
+        let mut entries = Vec::new();
+        for (path, delay) in [("links", Some(ONE_WAY_REPLICA)), ("loopback", None)] {
+            for server_arguments in [&["--io-threads", "1"], &["--io-threads", "4"]] {
+                let case = Case {
+                    delay,
+                    server_arguments,
+                    ..self.across_links(Load::Scoped(new_names(1)), &[Redlease])
+                };
+                let label = format!("{path}, `{}`", server_arguments.join(" "));
+                entries.push(entry(&label, case, [CYCLES, REQUESTS]));
+            }
+        }
+        entries
     }
 
     pub(super) fn replica_on_loopback(self) -> Vec<Entry> {
