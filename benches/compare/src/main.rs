@@ -4,6 +4,7 @@
 #![allow(unreachable_pub, reason = "the modules of a program")]
 
 mod blocking;
+mod builds;
 mod contender;
 mod counts;
 mod deployment;
@@ -14,7 +15,6 @@ mod link;
 mod load;
 mod measure;
 mod neighbour;
-mod other_build;
 mod ours;
 mod peers;
 mod polling;
@@ -23,6 +23,7 @@ mod scoped;
 mod semaphore;
 mod summary;
 mod table;
+mod with_lock;
 mod worker;
 
 use std::path::{Path, PathBuf};
@@ -113,8 +114,13 @@ fn main() -> Result<()> {
             scenarios.retain(|scenario| !Scenario::REDLEASE_ONLY.contains(scenario));
         }
     }
+    let mut companions = Vec::new();
+    if scenarios.contains(&Scenario::WithLock) {
+        builds::here(with_lock::PACKAGE)?;
+        companions.push(with_lock::PACKAGE);
+    }
     let other_build = match &arguments.beside {
-        Some(build) => Some(other_build::program(build)?),
+        Some(build) => Some(builds::other(build, &companions)?),
         None => None,
     };
     let contenders = match other_build {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::blocking;
+use crate::blocking::{self, Cycle};
 use crate::contender::{Client, Contender, Lock, Store, TTL};
 use crate::floor::Floor;
 use crate::hold::{self, Hold};
@@ -26,6 +26,7 @@ use crate::peers::{
 use crate::polling::{self, Polling};
 use crate::scoped::{self, Scoped};
 use crate::semaphore::{self, Semaphore};
+use crate::with_lock;
 
 /// A worker that overruns its slice by this much is considered stuck.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,6 +46,8 @@ pub enum Load {
     Commit(Scoped),
     /// One task on its own key, without and then with a poller on the same locker.
     Neighbour,
+    /// Like `Blocking`, but each cycle runs the `with_lock` command.
+    WithLock(Scoped),
     Polling(Polling),
     Semaphore(Semaphore),
 }
@@ -124,15 +127,21 @@ impl Drop for Worker {
 pub fn main() -> Result<()> {
     let task: Task = receive()?;
     let report = match task.load {
-        Load::Blocking(scoped) => run_blocking(&task, scoped)?,
+        Load::Blocking(scoped) => {
+            let cycles = blocking::connect(task.contender, &task.store, scoped.tasks)?;
+            run_blocking(&task, cycles, scoped)?
+        }
+        Load::WithLock(scoped) => {
+            let cycles = (0..scoped.tasks).map(|_| with_lock::cycle(&task.store));
+            run_blocking(&task, cycles.collect::<Result<_>>()?, scoped)?
+        }
         _ => run_async(&task)?,
     };
     println!("{}", serde_json::to_string(&report)?);
     Ok(())
 }
 
-fn run_blocking(task: &Task, scoped: Scoped) -> Result<Report> {
-    let mut cycles = blocking::connect(task.contender, &task.store, scoped.tasks)?;
+fn run_blocking(task: &Task, mut cycles: Vec<Cycle>, scoped: Scoped) -> Result<Report> {
     for _ in 0..WARM_UP {
         cycles[0](&format!("warm-up:{}", task.process))?;
     }

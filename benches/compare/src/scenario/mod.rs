@@ -27,6 +27,8 @@ pub enum Scenario {
     ReplicaApi,
     /// Over the same links: one task, without and with a poller on its locker (redlease only)
     ReplicaPoller,
+    /// Over the same links: `with_lock KEY -- true`, which is built first (redlease only)
+    WithLock,
     /// One task on servers with a replica, without and with `io-threads` (redlease only)
     ReplicaIoThreads,
     /// Guards are dropped, over a link: new names and the same name again, with 1, 16 and 256 tasks
@@ -181,7 +183,8 @@ pub const ONE_WAY_REPLICA: Duration = Duration::from_micros(500);
 
 impl Scenario {
     /// The scenarios that only redlease runs, which exist to compare two of its builds.
-    pub const REDLEASE_ONLY: [Self; 5] = [
+    pub const REDLEASE_ONLY: [Self; 6] = [
+        Self::WithLock,
         Self::ReplicaApi,
         Self::ReplicaPoller,
         Self::ReplicaIoThreads,
@@ -202,7 +205,7 @@ impl Scenario {
             Self::Cluster => "cluster of 3, a key for each task",
             Self::Replica => "one replica",
             Self::ReplicaLink => "replica across a link (rslock does not wait), by tasks",
-            Self::ReplicaApi | Self::ReplicaPoller => "replica across a link",
+            Self::ReplicaApi | Self::ReplicaPoller | Self::WithLock => "replica across a link",
             Self::ReplicaIoThreads => "one replica, 1 task",
             Self::QuorumFrozen => "quorum of 3, one server frozen",
             Self::OneProcess | Self::FourProcesses => "one key, empty section",
@@ -251,6 +254,7 @@ impl Scenario {
             Self::ReplicaLink => scale.replica_link(),
             Self::ReplicaApi => scale.replica_api(),
             Self::ReplicaPoller => vec![scale.replica_poller()],
+            Self::WithLock => vec![scale.with_lock()],
             Self::ReplicaIoThreads => scale.replica_io_threads(),
             Self::OneProcess => {
                 let load = cycles(64, Some("one"));

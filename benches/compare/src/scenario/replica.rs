@@ -103,6 +103,11 @@ impl Scale {
         )
     }
 
+    pub(super) fn with_lock(self) -> Entry {
+        let case = self.across_links(Load::WithLock(new_names(1)), &[Redlease]);
+        entry("`with_lock`, 1 script", case, [CYCLES])
+    }
+
     /// With I/O threads, an idle Redis 8.6 or later leaves a replica's acknowledgement until its next
     /// tick.
     pub(super) fn replica_io_threads(self) -> Vec<Entry> {
