@@ -4,6 +4,7 @@ mod automatic;
 mod failover;
 mod fake_wait;
 mod leases;
+mod pipelined;
 mod shortfall;
 mod unconfirmed_grants;
 

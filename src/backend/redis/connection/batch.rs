@@ -40,6 +40,7 @@ use tokio::time::Instant;
 use crate::backend::Claim;
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::health::Health;
+use crate::backend::redis::connection::replicas::wait::WaitRequest;
 use crate::backend::redis::connection::transport::{Request, Transport, reply_to};
 use crate::backend::redis::script::{Argument, Script, Scripts, ServerMode};
 use crate::error::Fault;
@@ -83,6 +84,8 @@ pub(crate) struct Caller {
     pub(crate) scripts: Arc<Scripts>,
     pub(crate) deadline: Instant,
     pub(crate) reply: oneshot::Sender<CallerReply>,
+    /// The `WAIT` to request once the batch has been submitted.
+    pub(crate) wait: Option<WaitRequest>,
 }
 
 impl Caller {
@@ -214,6 +217,8 @@ impl Batches {
             // The script takes its arguments, and returns its results, with the acquires first.
             batch.sort_by_key(|caller| caller.op == BatchOp::Release);
             let request = self.send(&batch);
+            let waits = batch.iter_mut().filter_map(|caller| caller.wait.take());
+            waits.for_each(WaitRequest::send);
             deliveries.push(Arc::clone(self).deliver(request, batch));
         }
         self.unsent.fetch_sub(count, Ordering::Release);
@@ -230,7 +235,7 @@ impl Batches {
         } else {
             script.evalsha(&keys, &arguments, NO_CHANNEL)
         };
-        self.transport.submit(command)
+        self.transport.submit(None, command)
     }
 
     /// Submits the release that undoes a cancelled request. That request has either been submitted
@@ -238,7 +243,7 @@ impl Batches {
     /// may be about to cancel too.
     pub(super) fn submit_cleanup(&self, command: Cmd) -> Request {
         let _sending = self.sending.lock();
-        self.transport.submit(command)
+        self.transport.submit(None, command)
     }
 
     /// Delivers the reply to a batch's callers, resending releases as needed.
@@ -401,6 +406,7 @@ mod tests {
                 scripts: Arc::new(Scripts::new(COUNTER_TTL)),
                 deadline,
                 reply: sender,
+                wait: None,
             };
             calls.push(Box::pin(connection.batches.call(caller, reply)));
         }

@@ -16,6 +16,7 @@ use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::server_error;
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::health::MAX_BACKLOG_WAIT;
+use crate::backend::redis::connection::replicas::wait::WaitRequest;
 use crate::backend::redis::connection::server_error::ServerError;
 
 /// Sets the expiry of the requests of one call to `commit`.
@@ -42,6 +43,7 @@ impl<'a> Expiry<'a> {
         connection: &Connection,
         prefix: Option<Cmd>,
         mut command: Cmd,
+        wait: Option<WaitRequest>,
         deadline: Instant,
     ) -> Result<Value, Failure> {
         let deadline = connection.health.snapshot().extend_deadline(deadline);
@@ -52,13 +54,13 @@ impl<'a> Expiry<'a> {
         let (Some(expiry), None) = (expiry, self.blocked_until(connection)) else {
             // This has already expired, so the script only checks the locks and returns the time.
             command.arg(0);
-            return connection.send_after(prefix, command, deadline).await;
+            return connection.send_after(prefix, command, None, deadline).await;
         };
         command.arg(expiry);
         let on_cancel = DropGuard::new((), |()| {
             self.claim.on_commit_cancelled(connection.id(), deadline);
         });
-        let outcome = connection.send_after(prefix, command, deadline).await;
+        let outcome = connection.send_after(prefix, command, wait, deadline).await;
         // Only an error that we recognize is sure to come from the server rather than a proxy.
         if matches!(&outcome, Err(Failure::Fault(it)) if server_error(it) == ServerError::Unknown) {
             sleep_until(deadline).await;

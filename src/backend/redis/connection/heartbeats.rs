@@ -197,7 +197,7 @@ impl GroupSender {
                     // Leases count from this stamp, so it is taken before sending (G2, P3).
                     let sent = self.clock.now();
                     let command = may_send.then(|| self.command(&connection, &members, sent));
-                    let request = command.map(|command| connection.transport.submit(command));
+                    let request = command.map(|command| connection.transport.submit(None, command));
                     Some(Group {
                         members,
                         sent,

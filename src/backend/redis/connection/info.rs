@@ -31,6 +31,9 @@ pub(crate) struct ServerInfo {
     pub(crate) replicas: Replicas,
     /// Whether the server has sent its data to a replica or a backup, or has been a replica itself.
     pub(crate) has_replicated: bool,
+    /// Whether an idle server leaves a replica's acknowledgement until its next tick, as Redis 8.6 and later
+    /// do with `io-threads`.
+    pub(crate) defers_acknowledgements: bool,
     /// This comes from `TIME`.
     pub(crate) clock_error: Option<ClockError>,
 }
@@ -137,6 +140,8 @@ impl ServerInfo {
                 false => Replicas::parse(info),
             },
             has_replicated: evidence_of_replica.into_iter().any(is_positive),
+            defers_acknowledgements: is_positive("io_threads_active")
+                && text("redis_version").is_some_and(|version| threads_defer(&version)),
             clock_error: None,
         }
     }
@@ -151,6 +156,12 @@ impl ServerInfo {
             ..self.clone()
         }
     }
+}
+
+/// Returns `true` if this version of Redis serves its replicas from its I/O threads. Valkey reports 7.2.
+pub(super) fn threads_defer(version: &str) -> bool {
+    let numbers = version.split('.').map_while(|it| it.parse::<u32>().ok());
+    numbers.ge([8, 6])
 }
 
 #[cfg(test)]
@@ -197,6 +208,19 @@ mod tests {
             let master = "role:master repl_backlog_active:1 master_repl_offset:9";
             let found = parse(&format!("{master} slave0:{replica}")).replicas;
             assert_eq!(found, expected, "{replica}");
+        }
+    }
+
+    #[test]
+    fn only_redis_8_6_or_later_with_io_threads_defers_acknowledgements() {
+        for (fields, defers) in [
+            ("redis_version:8.6.0 io_threads_active:1", true),
+            ("redis_version:8.12.1 io_threads_active:1", true),
+            ("redis_version:8.8.0 io_threads_active:0", false),
+            ("redis_version:8.4.2 io_threads_active:1", false),
+            ("redis_version:7.2.4 io_threads_active:1", false),
+        ] {
+            assert_eq!(parse(fields).defers_acknowledgements, defers, "{fields}");
         }
     }
 

@@ -23,7 +23,7 @@ const DISTRUST_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) struct PushReceiver {
     pub(crate) health: Arc<Health>,
     pub(crate) listener: Arc<dyn PushListener>,
-    pub(crate) replicas: ReplicaWait,
+    pub(crate) replicas: Arc<ReplicaWait>,
 }
 
 impl AsyncPushSender for PushReceiver {
@@ -43,6 +43,8 @@ impl AsyncPushSender for PushReceiver {
             PushKind::Message | PushKind::SMessage => {
                 let _ = self.health.first_message.set(());
                 if let Some(grant) = push.data.get(1).and_then(parse_grant) {
+                    // The next heartbeat is going to confirm the grant.
+                    self.replicas.set_taken(&grant.key, false);
                     self.listener.granted(Grant {
                         lacks_replicas: self.replicas.is_required(),
                         ..grant

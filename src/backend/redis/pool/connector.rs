@@ -54,6 +54,7 @@ use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
 use crate::backend::redis::connection::look::Inspector;
 use crate::backend::redis::connection::push::{MissingPush, PushReceiver, PushWarnings};
+use crate::backend::redis::connection::replicas::ReplicaWait;
 use crate::backend::redis::connection::replicas::automatic::Masters;
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::pool::auth::{explain_missing_colon, log_in};
@@ -501,12 +502,12 @@ impl Connector {
             .set_pipeline_buffer_size(MAX_QUEUED_REQUESTS)
             .set_write_backpressure_boundary(MAX_WRITE_BYTES);
         let speaks_resp3 = settings.protocol() != ProtocolVersion::RESP2;
-        let replicas = self.replica_wait(speaks_resp3);
+        let replicas = ReplicaWait::new(self.replica_setting(speaks_resp3));
         if speaks_resp3 {
             config = config.set_push_sender(PushReceiver {
                 health: Arc::clone(&health),
                 listener: Arc::clone(&self.listener),
-                replicas: replicas.clone(),
+                replicas: Arc::clone(&replicas),
             });
         }
         let info = target.info.clone().set_redis_settings(settings);

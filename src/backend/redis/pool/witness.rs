@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::is_protocol_mismatch;
 use crate::backend::redis::connection::info::Role;
-use crate::backend::redis::connection::replicas::ReplicaWait;
+use crate::backend::redis::connection::replicas::Setting;
 use crate::backend::redis::connection::replicas::automatic::{Automatic, Witness};
 use crate::backend::redis::connection::replicas::state::Answer;
 use crate::backend::redis::connection::replicas::wait::RequiredReplicas;
@@ -16,17 +16,17 @@ use crate::error::Fault;
 
 impl Connector {
     /// Returns how a new connection waits for replicas.
-    pub(super) fn replica_wait(&self, speaks_resp3: bool) -> ReplicaWait {
+    pub(super) fn replica_setting(&self, speaks_resp3: bool) -> Setting {
         let command_timeout = self.options.command_timeout;
         match self.options.replicas {
-            _ if !self.endpoint.wants_pushes() => ReplicaWait::Off,
-            Some(count @ 1..) => ReplicaWait::Explicit(RequiredReplicas {
+            _ if !self.endpoint.wants_pushes() => Setting::Off,
+            Some(count @ 1..) => Setting::Explicit(RequiredReplicas {
                 count,
                 command_timeout,
             }),
-            None if speaks_resp3 => ReplicaWait::Automatic(Automatic::new(&self.masters)),
+            None if speaks_resp3 => Setting::Automatic(Automatic::new(&self.masters)),
             // A RESP2 server may be a proxy that closes the connection on an unknown command.
-            None | Some(0) => ReplicaWait::Off,
+            None | Some(0) => Setting::Off,
         }
     }
 

@@ -177,7 +177,9 @@ async fn finish_attempt(
     deadline: Instant,
 ) -> Result<Attempt, Fault> {
     let claim = &request.claims[0];
-    let attempt = match granted_fences(reply, wanted) {
+    let granted = granted_fences(reply, wanted);
+    (reply.connection.replicas).set_taken(claim.key.name(), granted.is_none());
+    let attempt = match granted {
         Some(fences) => Ok(Attempt::Granted {
             fences,
             deadline: reply.confirm(deadline).await?.lease_deadline(claim),

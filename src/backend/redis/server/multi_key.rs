@@ -55,7 +55,9 @@ impl Server {
         let arguments = with_values(&first_arguments, claims);
         let call = ScriptCall::new(Script::AcquireAll, &keys, &arguments);
         let (reply, request) = self.send_acquire(claims, call, timeout).await?;
-        let taken = match reply.pair()? {
+        let outcome = reply.pair()?;
+        (reply.connection.replicas).set_taken(keys[0], outcome.0 == 0);
+        let taken = match outcome {
             (BAD_COUNTER, position) => Err(bad_counter_at(&reply, claims, position)),
             (count, fence) => match usize::try_from(count) {
                 Ok(0) => Ok(MultiKeyReply {

@@ -112,6 +112,7 @@ impl Server {
             extra_time: Duration::ZERO,
             patience: Patience::Deadline,
             value,
+            early_wait: None.into(),
         }))
     }
 
@@ -125,6 +126,8 @@ impl Server {
         deadline: Instant,
     ) -> Result<HeartbeatReply, Fault> {
         let (claim, connection) = (&request.claims[0], &reply.connection);
+        let is_waiting = matches!(reply.items(), [Value::Int(WAITING), ..]);
+        connection.replicas.set_taken(claim.key.name(), is_waiting);
         let outcome = match reply.items() {
             [
                 Value::Int(granted @ (GRANTED_NOW | GRANTED_EARLIER)),

@@ -26,7 +26,7 @@ impl Server {
         // Nothing was written, so this confirms no lease (V2).
         let waiting = reply
             .connection
-            .wait_for_replicas(reply.deadlines(deadline));
+            .wait_for_replicas(None, reply.deadlines(deadline));
         waiting.await.map(drop)
     }
 }

@@ -14,11 +14,13 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use redis::Value;
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
+use crate::backend::redis::connection::replicas::wait::WaitResult;
 use crate::backend::redis::connection::replicas::{Deadlines, Proof};
 use crate::backend::{Claim, MIN_FIRST_CONNECT_TIMEOUT};
 use crate::error::Fault;
@@ -36,6 +38,8 @@ pub(in crate::backend) struct Reply {
     pub(super) extra_time: Duration,
     pub(super) patience: Patience,
     pub(super) value: Value,
+    /// The `WAIT` that has followed the script, until [`confirm`](Self::confirm) takes it.
+    pub(super) early_wait: Mutex<Option<WaitResult>>,
 }
 
 /// How long a reply may wait to be confirmed.
@@ -74,8 +78,9 @@ impl Reply {
         let connection = &self.connection;
         connection.look_if_useful();
         if connection.replicas.is_required() {
+            let (early, deadlines) = (self.early_wait.lock().take(), self.deadlines(deadline));
             // Box this future, so that it doesn't bloat the future of every request.
-            let proof = Box::pin(connection.wait_for_replicas(self.deadlines(deadline))).await?;
+            let proof = Box::pin(connection.wait_for_replicas(early, deadlines)).await?;
             if proof == Proof::Replica {
                 connection.on_write_confirmed();
             }

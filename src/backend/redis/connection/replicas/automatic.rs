@@ -20,7 +20,9 @@ use crate::backend::redis::connection::info::{Replicas, ServerInfo};
 use crate::backend::redis::connection::look::Answered;
 use crate::backend::redis::connection::replicas::report::Reports;
 use crate::backend::redis::connection::replicas::state::{Answer, LookNeed, State, Step};
-use crate::backend::redis::connection::replicas::wait::{Outcome, RequiredReplicas, Waited};
+use crate::backend::redis::connection::replicas::wait::{
+    Outcome, RequiredReplicas, WaitResult, Waited,
+};
 use crate::backend::redis::connection::replicas::{Deadlines, Proof};
 use crate::backend::timeout::pause_aware_sleep;
 use crate::error::{Fault, TooFewReplicas};
@@ -148,6 +150,10 @@ impl Automatic {
         self.read(State::expects_replica).unwrap_or(false)
     }
 
+    pub(super) fn confirming(&self) -> Option<RequiredReplicas> {
+        (self.read(State::is_confirming)?).then_some(self.masters.required)
+    }
+
     pub(super) fn look_need(&self) -> LookNeed {
         let need = self.read(|state| state.look_need(Instant::now()));
         need.unwrap_or(LookNeed::None)
@@ -200,6 +206,7 @@ impl Automatic {
     pub(super) async fn confirm(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
+        early: Option<WaitResult>,
         deadlines: Option<Deadlines>,
     ) -> Result<Proof, Fault> {
         let Some(master) = self.master() else {
@@ -208,7 +215,9 @@ impl Automatic {
         let (answered, required) = (Instant::now(), self.masters.required);
         let give_up_at = deadlines.map(|it| connection.allow_for_wait(required, it.witness));
         let mut timed_out = pin!(when(give_up_at.map(pause_aware_sleep)));
-        let mut wait = pin!(Fuse::terminated());
+        let deadline = deadlines.map(|it| it.replicas);
+        let start_wait = |early| connection.wait(required, early, deadline).fuse();
+        let mut wait = pin!(early.map_or_else(Fuse::terminated, |it| start_wait(Some(it))));
         loop {
             let changed = master.changed.notified();
             let step = master.state.lock().next_step(answered, Instant::now());
@@ -238,8 +247,7 @@ impl Automatic {
                 connection.look_if_useful();
             }
             if should_wait && wait.is_terminated() {
-                let deadline = deadlines.map(|it| it.replicas);
-                wait.set(connection.wait(required, deadline).fuse());
+                wait.set(start_wait(None));
             }
             let pause = until.map(|time| sleep(time - Instant::now()));
             tokio::select! {

@@ -1,10 +1,11 @@
 //! Decides whether a master's replicas have received a connection's writes (P14).
 //!
-//! [`wait`] sends `WAIT`. If the user has set a count, that is all. Otherwise, [`state`] has the rules
+//! [`wait`] sends `WAIT`, right behind a script if the [`forecast`] is good. If the user has set a count, that is all. Otherwise, [`state`] has the rules
 //! for when to wait and when to continue without a replica, [`automatic`] carries them out, and
 //! [`report`] tells the operator.
 
 pub(crate) mod automatic;
+mod forecast;
 mod report;
 pub(crate) mod state;
 #[cfg(test)]
@@ -18,13 +19,21 @@ use tokio::time::Instant;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::info::ServerInfo;
 use crate::backend::redis::connection::replicas::automatic::Automatic;
+use crate::backend::redis::connection::replicas::forecast::Forecast;
 use crate::backend::redis::connection::replicas::state::LookNeed;
-use crate::backend::redis::connection::replicas::wait::{Outcome, RequiredReplicas, Waited};
+use crate::backend::redis::connection::replicas::wait::{
+    Outcome, RequiredReplicas, WaitRequest, WaitResult, Waited,
+};
 use crate::error::{Fault, TooFewReplicas};
 
-/// The setting of `wait_for_replicas` for one connection.
-#[derive(Clone)]
-pub(crate) enum ReplicaWait {
+/// How one connection waits for replicas.
+pub(crate) struct ReplicaWait {
+    setting: Setting,
+    forecast: Forecast,
+}
+
+/// The setting of `wait_for_replicas`.
+pub(crate) enum Setting {
     Off,
     Automatic(Arc<Automatic>),
     Explicit(RequiredReplicas),
@@ -46,17 +55,27 @@ pub(crate) enum Proof {
 }
 
 impl ReplicaWait {
+    pub(crate) fn new(setting: Setting) -> Arc<Self> {
+        let forecast = Forecast::new();
+        Arc::new(Self { setting, forecast })
+    }
+
     /// Returns `true` if a lease currently needs a replica or a witness.
     pub(crate) fn is_required(&self) -> bool {
-        match self {
-            Self::Off => false,
-            Self::Automatic(automatic) => automatic.expects_replica(),
-            Self::Explicit(_) => true,
+        match &self.setting {
+            Setting::Off => false,
+            Setting::Automatic(automatic) => automatic.expects_replica(),
+            Setting::Explicit(_) => true,
         }
     }
 
     pub(crate) fn is_explicit(&self) -> bool {
-        matches!(self, Self::Explicit(_))
+        matches!(self.setting, Setting::Explicit(_))
+    }
+
+    /// Records whether the next request for a lock is likely to be refused.
+    pub(crate) fn set_taken(&self, key: &str, is_taken: bool) {
+        self.forecast.set_taken(key, is_taken);
     }
 
     pub(super) fn look_need(&self) -> LookNeed {
@@ -64,29 +83,49 @@ impl ReplicaWait {
             .map_or(LookNeed::None, Automatic::look_need)
     }
 
+    /// Returns the replicas that a write has to wait for, unless they are missing.
+    fn confirming(&self) -> Option<RequiredReplicas> {
+        match &self.setting {
+            Setting::Off => None,
+            Setting::Automatic(automatic) => automatic.confirming(),
+            Setting::Explicit(required) => (!self.forecast.lacks_replicas()).then_some(*required),
+        }
+    }
+
     fn automatic(&self) -> Option<&Automatic> {
-        match self {
-            Self::Automatic(automatic) => Some(automatic),
-            Self::Off | Self::Explicit(_) => None,
+        match &self.setting {
+            Setting::Automatic(automatic) => Some(automatic),
+            Setting::Off | Setting::Explicit(_) => None,
         }
     }
 }
 
 impl Connection {
-    /// Waits until every write that has been answered on this connection counts. Without `deadlines`,
-    /// this waits for as long as it takes.
+    /// Prepares a `WAIT` that follows a script without waiting for its reply, which saves a round trip.
+    /// `wanted_key` is the lock that the script asks for, if it is not ours yet.
+    pub(crate) fn early_wait(
+        self: &Arc<Self>,
+        wanted_key: Option<&str>,
+        is_patient: bool,
+    ) -> Option<(WaitRequest, WaitResult)> {
+        let required = self.replicas.confirming()?;
+        let is_taken = wanted_key.is_some_and(|key| self.replicas.forecast.is_taken(key));
+        (!is_taken).then(|| self.prepare_wait(required, is_patient))
+    }
+
+    /// Waits until every write that has been answered on this connection counts, or at least those before
+    /// the `early` wait. Without `deadlines`, this waits for as long as it takes.
     pub(crate) async fn wait_for_replicas(
         self: &Arc<Self>,
+        mut early: Option<WaitResult>,
         deadlines: Option<Deadlines>,
     ) -> Result<Proof, Fault> {
-        match &self.replicas {
-            ReplicaWait::Off => Ok(Proof::NoReplica),
-            ReplicaWait::Automatic(automatic) => automatic.confirm(self, deadlines).await,
-            ReplicaWait::Explicit(required) => loop {
-                match self
-                    .wait(*required, deadlines.map(|it| it.replicas))
-                    .await?
-                {
+        match &self.replicas.setting {
+            Setting::Off => Ok(Proof::NoReplica),
+            Setting::Automatic(automatic) => automatic.confirm(self, early, deadlines).await,
+            Setting::Explicit(required) => loop {
+                let deadline = deadlines.map(|it| it.replicas);
+                match self.wait(*required, early.take(), deadline).await? {
                     Waited::Confirmed => return Ok(Proof::Replica),
                     Waited::TooFew(cause) => return Err(self.unconfirmed(cause)),
                     Waited::Skipped => {}
@@ -98,17 +137,21 @@ impl Connection {
     /// Records that the replicas have confirmed a new write. Only the caller knows whether its script
     /// has written anything (V2).
     pub(crate) fn on_write_confirmed(&self) {
-        if let Some(automatic) = self.replicas.automatic() {
-            automatic.on_confirmed(self);
+        match self.replicas.automatic() {
+            Some(automatic) => automatic.on_confirmed(self),
+            None => self.replicas.forecast.set_lacks_replicas(false),
         }
     }
 
     /// Records the outcome of a `WAIT`, and returns what its callers are told.
     fn on_waited(&self, outcome: Outcome) -> Outcome {
-        match self.replicas.automatic() {
-            Some(automatic) => automatic.on_waited(self, outcome),
-            None => outcome,
+        if let Some(automatic) = self.replicas.automatic() {
+            return automatic.on_waited(self, outcome);
         }
+        if let Ok(Waited::TooFew(_)) = outcome {
+            self.replicas.forecast.set_lacks_replicas(true);
+        }
+        outcome
     }
 
     /// Records what a look that was requested at `asked` has shown of the replicas.

@@ -190,6 +190,10 @@ impl State {
         !matches!(self.mode, Mode::Absent)
     }
 
+    pub(super) fn is_confirming(&self) -> bool {
+        matches!(self.mode, Mode::Confirming)
+    }
+
     pub(super) fn had_replica(&self) -> bool {
         self.had_replica
     }
@@ -362,7 +366,7 @@ impl State {
     }
 
     pub(super) fn on_timeout(&mut self, now: Instant) {
-        if matches!(self.mode, Mode::Confirming) {
+        if self.is_confirming() {
             self.mode = Mode::Missing(Gap::new(now));
         }
         if let Mode::Missing(Gap { timeouts, .. }) = &mut self.mode {

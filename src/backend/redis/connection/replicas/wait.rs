@@ -6,20 +6,21 @@
 //!
 //! # Invariants
 //!
-//! - **W1** A caller gets the result of a `WAIT` that was sent on the same connection after the
-//!   caller asked for it.
+//! - **W1** A caller gets the result of a `WAIT` that was sent on the same connection after the last
+//!   copy of its script. It asks for one when that copy has been submitted, or after the reply.
 //! - **W2** No caller depends on another caller being polled (P9).
 //! - **W3** Other requests are delayed by at most one `WAIT`, and that delay does not count towards
 //!   their timeouts. Missing replicas therefore do not make a connection look dead (P13).
 
 use std::future::pending;
+use std::iter::{from_fn, successors};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{FutureExt, join, join_all};
 use redis::{Cmd, Value};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::backend::redis::connection::Connection;
 use crate::error::{Fault, RefusalReason, TooFewReplicas};
@@ -43,6 +44,8 @@ const IMPOSSIBLE_REPLICAS: u32 = 1000;
 const FIRST_WAKE_UP: Duration = Duration::from_millis(3);
 /// This many pings cover most of a second, after which any server has had a tick.
 const MAX_WAKE_UPS: u32 = 9;
+/// The resolution of tokio's timers.
+const MIN_WAKE_UP_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How many replicas must confirm a write, and how quickly.
 #[derive(Clone, Copy, Debug)]
@@ -82,6 +85,23 @@ pub(crate) struct WaitCaller {
     is_patient: bool,
 }
 
+/// A request for a `WAIT` that has not been made yet.
+pub(crate) struct WaitRequest {
+    callers: mpsc::UnboundedSender<WaitCaller>,
+    caller: WaitCaller,
+}
+
+/// Receives the outcome of a [`WaitRequest`]. Dropping it withdraws the request.
+pub(crate) struct WaitResult(oneshot::Receiver<Outcome>);
+
+impl WaitRequest {
+    /// Makes the request. The script that it is for must have been submitted (W1).
+    pub(crate) fn send(self) {
+        // If the task has exited, this drops the caller, whose receiver then returns an error.
+        let _ = self.callers.send(self.caller);
+    }
+}
+
 impl WaitCaller {
     fn tell(self, outcome: Outcome) {
         // The waker may run user code, which can panic.
@@ -90,13 +110,25 @@ impl WaitCaller {
 }
 
 impl Connection {
-    /// Waits for a `WAIT` that covers every write that has been answered on this connection.
+    /// Waits for the `early` request, or for a new one.
     pub(super) async fn wait(
         self: &Arc<Self>,
         required: RequiredReplicas,
+        early: Option<WaitResult>,
         deadline: Option<Instant>,
     ) -> Outcome {
-        let outcome = self.join_next_wait(required, deadline.is_none());
+        let is_early = early.is_some();
+        let WaitResult(result) = early.unwrap_or_else(|| {
+            let (request, result) = self.prepare_wait(required, deadline.is_none());
+            request.send();
+            result
+        });
+        let outcome = result.map(|outcome| match outcome {
+            // It may have spent its time behind a slow script, which has been answered since.
+            Ok(Err(fault)) if is_early && fault.is_timeout() => Ok(Waited::Skipped),
+            Ok(outcome) => outcome,
+            Err(_) => Err((self.health).no_reply("the connection's tokio runtime has shut down")),
+        });
         let Some(deadline) = deadline else {
             return outcome.await;
         };
@@ -115,11 +147,11 @@ impl Connection {
         deadline.max(self.health.earliest_deadline() + required.max_block())
     }
 
-    async fn join_next_wait(
+    pub(super) fn prepare_wait(
         self: &Arc<Self>,
         required: RequiredReplicas,
         is_patient: bool,
-    ) -> Outcome {
+    ) -> (WaitRequest, WaitResult) {
         let callers = self.replica_callers.get_or_init(|| {
             let (sender, callers) = mpsc::unbounded_channel();
             let task = serve_callers(Arc::downgrade(self), required, callers);
@@ -127,12 +159,8 @@ impl Connection {
             sender
         });
         let (result, outcome) = oneshot::channel();
-        // If the task has exited, this drops `result`, and `outcome` returns an error.
-        let _ = callers.send(WaitCaller { result, is_patient });
-        let why = "the connection's tokio runtime has shut down";
-        outcome
-            .await
-            .unwrap_or_else(|_| Err(self.health.no_reply(why)))
+        let (callers, caller) = (callers.clone(), WaitCaller { result, is_patient });
+        (WaitRequest { callers, caller }, WaitResult(outcome))
     }
 
     /// Sends a `WAIT` for `count` replicas that returns almost immediately.
@@ -157,19 +185,15 @@ impl Connection {
         }
     }
 
-    /// Awaits the reply to a `WAIT`. Once its `timeout` has passed, this sends pings at doubling
-    /// intervals, because an idle server would only notice at its next tick, which can be a second away.
-    ///
-    /// One ping is not enough, because it can reach the server together with a delayed `WAIT`. The
-    /// pings do not wait for each other, because their replies are queued behind that `WAIT`.
+    /// Awaits the reply to a `WAIT`, and sends pings whenever an idle server would only act at its next
+    /// tick, which can be a second away. Their replies are queued behind that `WAIT`.
     async fn send_waking<T>(&self, wait: impl Future<Output = T>, timeout: Duration) -> T {
         let wake = async {
-            sleep(timeout).await;
-            let pings = (0..MAX_WAKE_UPS).map(|round| async move {
-                sleep(FIRST_WAKE_UP * (1 << round)).await;
-                self.ping_unrecorded().await
-            });
-            join_all(pings).await;
+            let (sent, mut pings) = (Instant::now(), Vec::new());
+            for time in wake_ups(timeout, self.info().defers_acknowledgements) {
+                sleep_until(sent + time).await;
+                pings.push(self.transport.submit(None, redis::cmd("PING")));
+            }
             pending().await
         };
         tokio::select! {
@@ -199,7 +223,7 @@ impl Connection {
             let unwanted = join(all_gone, sleep(required.max_block()));
             tokio::select! {
                 biased;
-                reply = self.send_waking(self.send_patiently(None, wait), timeout) => reply?,
+                reply = self.send_waking(self.send_patiently(None, wait, None), timeout) => reply?,
                 _ = unwanted => return Err(self.health.no_reply("no answer in time")),
             }
         } else {
@@ -221,6 +245,18 @@ impl Connection {
     }
 }
 
+/// Returns how long after a `WAIT` to wake the server.
+fn wake_ups(timeout: Duration, defers_acknowledgements: bool) -> impl Iterator<Item = Duration> {
+    // We cannot know when the acknowledgement arrives, so overshoot that by at most a quarter.
+    let next = |time: &Duration| Some(*time + MIN_WAKE_UP_INTERVAL.max(*time / 4));
+    let before_timeout = successors(defers_acknowledgements.then_some(Duration::ZERO), next);
+    // One ping is not enough, because it can reach the server together with a delayed `WAIT`.
+    let after_timeout = (0..MAX_WAKE_UPS).map(move |round| timeout + FIRST_WAKE_UP * (1 << round));
+    before_timeout
+        .take_while(move |time| *time < timeout)
+        .chain(after_timeout)
+}
+
 fn wait_command(count: u32, timeout: Duration) -> Cmd {
     let millis = timeout.as_millis() as u64;
     redis::cmd("WAIT").arg(count).arg(millis).take()
@@ -235,9 +271,9 @@ async fn serve_callers(
 ) {
     let mut callers = Vec::new();
     while requests.recv_many(&mut callers, usize::MAX).await > 0 {
-        // The reply to a batch wakes its callers one by one, so let the others join this `WAIT`.
+        // Let the other tasks that are ready submit their scripts, and join this `WAIT`.
         yield_once().await;
-        callers.extend(std::iter::from_fn(|| requests.try_recv().ok()));
+        callers.extend(from_fn(|| requests.try_recv().ok()));
         callers.retain(|caller| !caller.result.is_closed());
         if callers.is_empty() {
             continue;
