@@ -44,7 +44,7 @@ impl fmt::Display for RefusalReason {
                 "it only pretends to wait for replicas, which defeats `wait_for_replicas`"
             }
             Self::Eviction => {
-                "its maxmemory-policy evicts held locks once memory is full: use another policy \
+                "its maxmemory-policy can evict held locks once memory is full: use another policy \
                  or server, or accept two holders with `allow_eviction`"
             }
             Self::Clock => {

@@ -315,8 +315,8 @@ impl Builder {
     /// guide](crate::guide::production#recommended-setups) recommends waiting for one of two
     /// replicas.
     ///
-    /// Each acquire and renewal takes a second round trip to the master, plus a round trip from the
-    /// master to its replicas. The same applies to `adopt`, `into_lease`, `downgrade`, `commit`,
+    /// Each acquire and renewal also takes a round trip from the master to its
+    /// replicas. The same applies to `adopt`, `into_lease`, `downgrade`, `commit`,
     /// and releases that leave the lock taken (`unlock_after` and `hold_at_least`).
     ///
     /// # When replicas do not confirm
@@ -442,8 +442,7 @@ impl Builder {
         self
     }
 
-    /// Accepts a server whose `maxmemory-policy` is `volatile-ttl`, `volatile-random` or
-    /// `allkeys-random`.
+    /// Accepts a server whose `maxmemory-policy` is neither `noeviction` nor based on LRU, LFU or LRM.
     ///
     /// Once its memory is full, such a server evicts locks however recently they were renewed, which
     /// gives them two holders. By default, connecting to it and acquiring from it therefore fail with

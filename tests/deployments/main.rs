@@ -28,3 +28,4 @@ mod settings;
 mod slow_replies;
 mod tls;
 mod unsuitable;
+mod without_info;

@@ -4,6 +4,7 @@ use std::assert_matches;
 use std::error::Error as _;
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures_util::future::try_join_all;
 use redis::pipe;
 use redlease::{Error, Locker, blocking};
 use testkit::*;
@@ -15,7 +16,7 @@ fn set_policy(server: &Server, policy: &str) {
     server.command::<()>(&["CONFIG", "SET", "maxmemory-policy", policy]);
 }
 
-/// Lockers only check a server when they open a connection to it.
+/// Makes the lockers check the server again without waiting for a minute.
 fn disconnect_lockers(server: &Server) {
     for kind in ["normal", "pubsub"] {
         server.command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
@@ -72,6 +73,104 @@ async fn the_other_policies_and_a_server_without_a_limit_are_accepted() {
         set_policy(&server, policy);
         connect(&server).await;
     }
+}
+
+#[tokio::test]
+async fn an_unknown_policy_is_refused_and_so_is_a_known_one_with_a_hidden_limit() {
+    let server = Server::start();
+    for (fields, is_refused) in [
+        ("maxmemory:100 maxmemory_policy:optimistic-volatile", true),
+        ("maxmemory_policy:volatile-ttl", true),
+        ("maxmemory:0 maxmemory_policy:optimistic-volatile", false),
+        ("maxmemory:100 maxmemory_policy:volatile-lrm", false),
+        ("maxmemory_policy:noeviction", false),
+    ] {
+        let proxy = Proxy::in_front_of(server.port);
+        let info = format!("role:master {fields}").replace(' ', "\r\n");
+        proxy.replace("INFO", &["ECHO", &info]);
+        match Locker::connect(proxy.url()).await {
+            outcome if is_refused => assert_refused(outcome, "`allow_eviction`"),
+            outcome => drop(outcome.expect(fields)),
+        }
+        let builder = Locker::builder().allow_eviction(true);
+        builder.connect(proxy.url()).await.expect(fields);
+    }
+}
+
+#[tokio::test]
+async fn a_failed_read_of_info_does_not_clear_a_refusal() {
+    let server = Server::start();
+    set_policy(&server, "volatile-ttl");
+    let proxy = Proxy::in_front_of(server.port);
+    let locker = Locker::builder().connect_lazily(proxy.url()).unwrap();
+    let lock = locker.mutex("k").outage_limit(Duration::from_millis(500));
+    let is_refused = async { while !matches!(lock.lock().await, Err(Error::Refused { .. })) {} };
+    within(DEADLINE, "the server is refused", is_refused).await;
+
+    proxy.answer("INFO", "ERR upstream failure");
+    assert_matches!(lock.lock().await, Err(Error::Unavailable { .. }));
+    proxy.cut();
+    assert_matches!(lock.lock().await, Err(Error::Unavailable { .. }));
+    proxy.unblock_command("INFO");
+    let lock = lock.outage_limit(DEADLINE);
+    assert_refused(lock.lock().await, "maxmemory-policy");
+    proxy.answer("INFO", "NOPERM this user may not run this command");
+    assert_refused(lock.lock().await, "maxmemory-policy");
+}
+
+#[tokio::test]
+async fn a_change_is_noticed_within_a_minute_on_the_same_connection() {
+    let demote = |server: &Server| {
+        server.command::<()>(&["CONFIG", "SET", "replica-read-only", "no"]);
+        server.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]);
+    };
+    let evict = |server: &Server| set_policy(server, "volatile-ttl");
+    let changes: [(fn(&Server), _); 2] = [(demote, "takes writes"), (evict, "maxmemory-policy")];
+    for (change, cause) in changes {
+        let server = Server::start();
+        let builder = Locker::builder().wait_for_replicas(0);
+        let locker = builder.connect(server.url()).await.unwrap();
+        change(&server);
+        skip_time(Duration::from_secs(61)).await;
+        for lock in each_kind(&locker) {
+            let error = lock.outage_limit(Duration::ZERO).lock().await.unwrap_err();
+            let found = error.source().unwrap().to_string();
+            assert!(found.contains(cause), "{found}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_change_also_stops_a_lock_that_stays_in_the_process() {
+    let server = Server::start();
+    let builder = Locker::builder().ttl(Duration::from_hours(24));
+    let locker = builder.connect(server.url()).await.unwrap();
+    let lock = locker.mutex("k").handover_for(Duration::from_nanos(1));
+    let guard = lock.lock().await.unwrap();
+    let heir = wait_for(&lock);
+    tokio::task::yield_now().await;
+    set_policy(&server, "volatile-ttl");
+    skip_time(Duration::from_secs(61)).await;
+    guard.unlock().await.unwrap();
+    assert!(heir.await.is_err(), "the next task's acquire should fail");
+}
+
+#[tokio::test]
+async fn a_thousand_tasks_share_one_look_a_minute_and_an_idle_locker_sends_none() {
+    let server = Server::start();
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let locker = builder.connect(server.url()).await.unwrap();
+    let before = server.calls("info");
+    for _ in 0..3 {
+        skip_time(Duration::from_secs(61)).await;
+    }
+    // Reading the count is an `INFO` too.
+    assert_eq!(server.calls("info") - before, 1);
+    let cycle = async |key: usize| locker.mutex(key.to_string()).run(async |_| ()).await;
+    for _ in 0..2 {
+        try_join_all((0..1000).map(cycle)).await.unwrap();
+    }
+    assert_eq!(server.calls("info") - before, 3);
 }
 
 #[tokio::test]

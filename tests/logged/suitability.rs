@@ -2,7 +2,7 @@
 //! may lose locks.
 
 use std::error::Error as _;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use redlease::{Error, Locker, blocking};
@@ -150,7 +150,7 @@ async fn a_server_that_may_evict_locks_causes_one_warning() {
 }
 
 #[tokio::test]
-async fn a_user_without_the_right_to_info_connects_without_warnings() {
+async fn a_user_without_the_right_to_info_is_told_once_what_cannot_be_checked() {
     logs::capture();
     let Some(server) = Server::with_command("ACL") else {
         return;
@@ -159,10 +159,38 @@ async fn a_user_without_the_right_to_info_connects_without_warnings() {
     server.command::<()>(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
     server.add_user("ann", &["~*", "&*", "+@all", "-info"]);
     let url = server.url().replace("127.0.0.1", "ann:pw@127.0.0.1");
-    let locker = Locker::connect(url).await.unwrap();
-    drop(locker.mutex(unique_key()).lock().await.unwrap());
-    assert_eq!(logs::count(&name(&server), EVICTION), 0);
-    assert_eq!(logs::count(&name(&server), " WARN "), 0);
+    let unchecked = Locker::builder().allow_eviction(true).wait_for_replicas(0);
+    for (builder, count) in [(unchecked, 0), (Locker::builder(), 1)] {
+        let locker = builder.connect(&url).await.unwrap();
+        skip_time(Duration::from_secs(61)).await;
+        drop(locker.mutex(unique_key()).lock().await.unwrap());
+        let warnings = logs::server_lines(&name(&server), " WARN ");
+        assert_eq!(warnings.len(), count, "{warnings:?}");
+        let is_named =
+            |line: &String| line.contains("cannot_check_server") && line.contains("+info");
+        assert!(warnings.iter().all(is_named), "{warnings:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_later_change_of_the_policy_or_the_clock_causes_a_warning() {
+    logs::capture();
+    let server = Server::start();
+    let proxy = Proxy::in_front_of(server.port);
+    let locker = Locker::connect(proxy.url()).await.unwrap();
+    let there = UNIX_EPOCH.elapsed().unwrap().as_secs() - 600;
+    let info = format!("role:master maxmemory_policy:allkeys-lru server_time_usec:{there}000000");
+    proxy.replace("INFO", &["ECHO", &info.replace(' ', "\r\n")]);
+    proxy.replace(
+        "TIME",
+        &["EVAL", &format!("return {{'{there}', '0'}}"), "0"],
+    );
+    for _ in 0..2 {
+        skip_time(Duration::from_secs(61)).await;
+        drop(locker.mutex(unique_key()).lock().await.unwrap());
+        assert_eq!(logs::count(&proxy.server(), EVICTION), 1);
+        assert_eq!(logs::count(&proxy.server(), "clocks_differ"), 1);
+    }
 }
 
 #[tokio::test]

@@ -4,7 +4,6 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -12,9 +11,7 @@ use crate::backend::grouping::{GroupReply, unanswered_if_refused};
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
-use crate::backend::{
-    Backend, BackendFuture, Claim, Fences, LeaseStatus, MIN_FIRST_CONNECT_TIMEOUT,
-};
+use crate::backend::{Backend, BackendFuture, Claim, Fences, LeaseStatus};
 use crate::error::Fault;
 use crate::types::options::whole_millis;
 
@@ -41,10 +38,6 @@ pub(crate) enum Restoration {
 pub(crate) trait Member: Backend {
     /// Fails if the server is a replica.
     fn ensure_not_replica(&self, timeout: Duration) -> BackendFuture<'_, ()>;
-
-    /// If the server's settings have not been checked since it started, returns a future that warns
-    /// about those that put locks at risk.
-    fn due_risk_check(self: Arc<Self>) -> Option<BoxFuture<'static, ()>>;
 
     /// Writes a grant's fencing tokens, provided that we hold the lock on this server and no other
     /// claim has reserved a token that high. Returns `true` if the tokens were written or were
@@ -94,13 +87,6 @@ impl Member for Server {
             }
             Ok(())
         })
-    }
-
-    fn due_risk_check(self: Arc<Self>) -> Option<BoxFuture<'static, ()>> {
-        // The watchdog may have to open its connection first.
-        let deadline = || Instant::now() + MIN_FIRST_CONNECT_TIMEOUT;
-        self.take_due_risk_check()
-            .then(|| async move { self.check_risks(deadline()).await }.boxed())
     }
 
     fn raise<'a>(

@@ -186,3 +186,43 @@ async fn acquires_and_releases_survive_a_brief_clusterdown() {
     };
     join_all(cases.map(check)).await;
 }
+
+/// Asserts that new lockers work with the second and the third master, whichever one they check first.
+async fn assert_new_lockers_use_the_other_masters(cluster: &Cluster, login: &str) {
+    let urls = cluster.urls().into_iter();
+    let urls: Vec<_> = urls.map(|url| url.replace("//", login)).collect();
+    for round in 0..12 {
+        let builder = Locker::builder().wait_for_replicas(0);
+        let locker = builder.cluster(&urls).await.unwrap();
+        let lock = locker.mutex(cluster.key_at(1 + round % 2));
+        lock.run(async |_| ()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn p13_a_master_that_is_down_or_loading_does_not_stop_new_lockers() {
+    let server = Server::start();
+    if !server.can_load_slowly() || !server.has_channel_acls() {
+        return;
+    }
+    let mut cluster = Cluster::with(&ClusterOptions {
+        full_coverage: false,
+        launch: Launch::default().configuration(
+            "key-load-delay 10000\nloading-process-events-interval-bytes 1024\n\
+             user ann on >pw ~* &* +@all -@dangerous",
+        ),
+        ..ClusterOptions::three_masters()
+    });
+    let fill = "for n = 1, 10000 do redis.call('SET', '{' .. KEYS[1] .. '}' .. n, n) end";
+    cluster.nodes[0].command::<()>(&["EVAL", fill, "1", &cluster.key_at(0)]);
+    cluster.nodes[0].command::<()>(&["SAVE"]);
+    cluster.nodes[0].kill();
+    assert_new_lockers_use_the_other_masters(&cluster, "//").await;
+
+    cluster.nodes[0].restart();
+    for login in ["//", "//ann:pw@"] {
+        assert_new_lockers_use_the_other_masters(&cluster, login).await;
+    }
+    let loading = cluster.nodes[0].info(&["INFO", "persistence"], "loading");
+    assert_eq!(loading.as_deref(), Some("1"));
+}

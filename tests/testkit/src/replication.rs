@@ -5,7 +5,7 @@ use std::time::Instant;
 use redis::Value;
 
 use crate::server::Server;
-use crate::wait::eventually;
+use crate::wait::{eventually, eventually_blocking};
 
 /// A completed failover, in which another server became the master.
 #[derive(Clone, Copy, Debug)]
@@ -27,6 +27,20 @@ impl Server {
     /// Promotes a replica to master. The old master also remains a master.
     pub fn promote(&self) {
         self.command(&["REPLICAOF", "NO", "ONE"])
+    }
+
+    /// Waits until a replica confirms writes, and this master reports it as online. The master must own
+    /// `key`.
+    pub fn until_confirming(&self, key: &str) {
+        let mut client = self.client();
+        // The first `WAIT` can succeed before the replica has received anything.
+        for _ in 0..2 {
+            eventually_blocking("a replica confirms a write", || {
+                let mut write = redis::pipe();
+                write.set(key, 1).ignore().cmd("WAIT").arg(1).arg(100);
+                matches!(write.query::<(u32,)>(&mut client), Ok((1..,)))
+            });
+        }
     }
 
     /// Returns whether the server reports that it is a master.

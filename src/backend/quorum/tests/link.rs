@@ -393,10 +393,6 @@ impl Member for Link {
         Box::pin(ready(Ok(())))
     }
 
-    fn due_risk_check(self: Arc<Self>) -> Option<BoxFuture<'static, ()>> {
-        None
-    }
-
     fn raise<'a>(
         &'a self,
         claim: &'a Arc<Claim>,

@@ -13,10 +13,6 @@ impl Member for Faulty {
         self.request_uncounted("ensure_not_replica", timeout, async { Ok(()) })
     }
 
-    fn due_risk_check(self: Arc<Self>) -> Option<BoxFuture<'static, ()>> {
-        None
-    }
-
     fn raise<'a>(
         &'a self,
         claim: &'a Arc<Claim>,

@@ -346,7 +346,7 @@ impl ClusterServers for Cluster {
 
     fn any(&self, key: &str) -> Option<Arc<Connections>> {
         let mut candidates = self.owner_of(key).ok().into_iter().chain(self.masters());
-        candidates.find(|known| known.responsive().is_some())
+        candidates.find(|known| known.serving().is_some())
     }
 
     fn changes(&self) -> watch::Receiver<()> {

@@ -212,6 +212,11 @@ pub(crate) fn is_out_of_memory(fault: &Fault) -> bool {
     server_error(fault) == ServerError::Temporary(TemporaryState::OutOfMemory)
 }
 
+/// Returns `true` if the server refused a command because it is loading its data.
+pub(crate) fn is_loading(fault: &Fault) -> bool {
+    server_error(fault) == ServerError::Temporary(TemporaryState::Loading)
+}
+
 /// Returns `true` if the server refused `WAIT` because it is a replica.
 pub(crate) fn is_wait_on_a_replica(fault: &Fault) -> bool {
     server_error(fault) == ServerError::Temporary(TemporaryState::Replica)

@@ -6,6 +6,7 @@ use redis::InfoDict;
 
 use crate::backend::redis::connection::data_age::latest_start;
 use crate::backend::redis::connection::server_time::ClockError;
+use crate::error::Fault;
 
 /// No grant relies on an older answer.
 pub(super) const MAX_INFO_AGE: Duration = Duration::from_secs(60);
@@ -34,6 +35,10 @@ pub(crate) struct ServerInfo {
     /// Whether an idle server leaves a replica's acknowledgement until its next tick, as Redis 8.6 and later
     /// do with `io-threads`.
     pub(crate) defers_acknowledgements: bool,
+    /// Whether the time in `INFO` suggests that the clocks should be compared.
+    pub(crate) has_other_time: bool,
+    /// The error with which the server has refused `INFO`, if it has.
+    pub(crate) refusal: Option<Fault>,
     /// This comes from `TIME`.
     pub(crate) clock_error: Option<ClockError>,
 }
@@ -73,16 +78,18 @@ pub(crate) enum Replicas {
     WithoutBacklog,
     /// The server is a replica itself.
     Demoted,
+    /// The server does not say, so a short `WAIT` has asked whether a replica is connected.
+    Probed { has_answered: bool },
 }
 
 impl Replicas {
     pub(super) fn is_listed(self) -> bool {
-        matches!(self, Self::Lagging | Self::Online)
+        self == Self::Lagging || self.may_confirm()
     }
 
     /// Returns `true` if `WAIT` is worth trying.
     pub(super) fn may_confirm(self) -> bool {
-        self == Self::Online
+        matches!(self, Self::Online | Self::Probed { has_answered: true })
     }
 
     fn parse(info: &InfoDict) -> Self {
@@ -117,7 +124,8 @@ impl ServerInfo {
         let is_positive = |field: &str| info.get::<i64>(field) > Some(0);
         // A placeholder would make different servers look the same.
         let is_real = |id: &String| id.len() == RUN_ID_LENGTH && id.bytes().any(|c| c != b'0');
-        let has_memory_limit = text("maxmemory").is_some_and(|limit| limit != "0");
+        // A service may hide its limit.
+        let has_memory_limit = !is_zero("maxmemory");
         let evidence_of_data = ["rdb_last_load_keys_loaded", "aof_enabled", "loading"];
         let may_have_old_data = !evidence_of_data.into_iter().all(is_zero);
         let evidence_of_replica = ["sync_full", "sync_partial_ok", "second_repl_offset"];
@@ -131,6 +139,7 @@ impl ServerInfo {
             is_cluster_node: is_positive("cluster_enabled"),
             restored_by: uptime.filter(|_| may_have_old_data).map(latest_start),
             eviction: text("maxmemory_policy")
+                .map(|policy| policy.to_lowercase())
                 .filter(|policy| has_memory_limit && policy != "noeviction"),
             role,
             is_writable_replica: (is_replica && is_zero("slave_read_only"))
@@ -142,14 +151,20 @@ impl ServerInfo {
             has_replicated: evidence_of_replica.into_iter().any(is_positive),
             defers_acknowledgements: is_positive("io_threads_active")
                 && text("redis_version").is_some_and(|version| threads_defer(&version)),
+            has_other_time: info
+                .get("server_time_usec")
+                .is_some_and(ClockError::is_likely),
+            refusal: None,
             clock_error: None,
         }
     }
 
     /// Returns what still holds after the server has refused to answer again. That must not make an
     /// unsuitable server acceptable.
-    pub(super) fn without_news(&self) -> Self {
+    pub(super) fn after_refusal(&self, refusal: Fault) -> Self {
         Self {
+            refusal: Some(refusal),
+            has_other_time: false,
             is_loading: false,
             role: None,
             replicas: Replicas::None,
@@ -185,6 +200,7 @@ mod tests {
                 "maxmemory:100 maxmemory_policy:allkeys-lfu",
                 Some("allkeys-lfu"),
             ),
+            ("maxmemory_policy:volatile-lru", Some("volatile-lru")),
             ("", None),
         ] {
             assert_eq!(parse(fields).eviction.as_deref(), policy, "{fields}");

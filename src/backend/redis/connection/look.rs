@@ -3,21 +3,25 @@
 //! A connection for locks *looks* at `INFO` in the round trip that enables pushes, and again before a
 //! grant if the answer is older than a minute. Over RESP2 it never does, because that may be a proxy
 //! which closes the connection on an unknown command.
+//!
+//! The common ACL rule `-@dangerous` forbids `INFO`. We then find out what we can with other commands.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{
-    is_forbidden, is_login_refused, is_rejection,
+    is_forbidden, is_loading, is_login_refused, is_rejection,
 };
-use crate::backend::redis::connection::info::{MAX_INFO_AGE, ServerInfo};
+use crate::backend::redis::connection::info::{MAX_INFO_AGE, ServerInfo, threads_defer};
 use crate::backend::redis::connection::replicas::state::LookNeed;
+use crate::backend::redis::connection::risks::RiskWarnings;
 use crate::error::Fault;
 use crate::util::panic::catch_panic;
 use crate::util::task::spawn_boxed_on;
@@ -31,26 +35,33 @@ impl Answered {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    /// Returns `true` if the error means that we have to do without the command. An unknown error from
+    fn get(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Records an error, and returns `true` if we have to do without the command. An unknown error from
     /// a server that has answered before is an outage, such as a proxy's that has lost its server.
-    pub(super) fn is_refusal(&self, fault: &Fault) -> bool {
-        let is_unknown = is_rejection(fault) && !is_login_refused(fault);
-        is_forbidden(fault) || (is_unknown && !self.0.load(Ordering::Relaxed))
+    pub(super) fn on_error(&self, fault: &Fault) -> bool {
+        if is_forbidden(fault) {
+            self.0.store(false, Ordering::Relaxed);
+        }
+        is_rejection(fault) && !is_login_refused(fault) && !self.get()
     }
 }
 
 /// What the looks of all connections to one address share.
-#[derive(Default)]
 pub(crate) struct Inspector {
     timeout: Duration,
     info_answered: Answered,
+    warnings: RiskWarnings,
 }
 
 impl Inspector {
-    pub(crate) fn new(timeout: Duration) -> Arc<Self> {
+    pub(crate) fn new(timeout: Duration, has_checks: bool) -> Arc<Self> {
         Arc::new(Self {
             timeout,
             info_answered: Answered::default(),
+            warnings: RiskWarnings::new(has_checks),
         })
     }
 }
@@ -90,6 +101,8 @@ impl Connection {
     pub(crate) fn recent_info(self: &Arc<Self>) -> Option<Arc<ServerInfo>> {
         let (info, arrived) = self.looks.newest.lock().clone();
         let is_old = arrived.is_some_and(|time| time.elapsed() >= MAX_INFO_AGE);
+        // Another connection has got an answer since, so this was no refusal after all.
+        let is_old = is_old || (info.refusal.is_some() && self.looks.inspector.info_answered.get());
         (!is_old && self.look_if_useful() != LookNeed::BeforeGrant).then_some(info)
     }
 
@@ -140,28 +153,45 @@ impl Connection {
     /// Asks the server about itself. If it refuses, what it has reported earlier still holds.
     pub(crate) async fn look(&self, deadline: Instant) -> Result<Look, Fault> {
         let (old, arrived) = self.looks.newest.lock().clone();
-        let asked = std::time::Instant::now();
-        let clock = async {
-            match (arrived, old.clock_error) {
-                (Some(_), None) => None,
-                _ => self.compare_clocks(deadline).await,
-            }
-        };
-        let (info, clock_error) = tokio::join!(biased; self.require_info(deadline), clock);
+        let (asked, is_first) = (std::time::Instant::now(), arrived.is_none());
+        let clock = is_first || old.clock_error.is_some();
+        let clock = OptionFuture::from(clock.then(|| self.compare_clocks(deadline)));
+        let (info, clock) = tokio::join!(biased; self.require_info(deadline), clock);
         let answered = &self.looks.inspector.info_answered;
-        let info = match info.inspect(|_| answered.set()) {
-            Err(fault) if answered.is_refusal(&fault) => old.without_news(),
+        let mut info = match info.inspect(|_| answered.set()) {
+            Err(fault) if answered.on_error(&fault) => old.after_refusal(fault),
             outcome => outcome?,
         };
-        let info = ServerInfo {
-            clock_error,
-            ..info
+        info.clock_error = match clock {
+            None if info.has_other_time => self.compare_clocks(deadline).await,
+            compared => compared.flatten(),
         };
+        let is_hidden = info.role.is_none();
+        let needs_start = info.refusal.is_some() && (is_first || old.is_loading);
+        let replicas = OptionFuture::from(is_hidden.then(|| self.probe_replicas(deadline)));
+        let start = OptionFuture::from(needs_start.then(|| self.probe_start(&mut info, deadline)));
+        let (start, replicas) = tokio::join!(biased; start, replicas);
+        start.transpose()?;
+        info.replicas = replicas.transpose()?.unwrap_or(info.replicas);
         Ok(Look { info, asked })
+    }
+
+    /// Finds out without `INFO` whether the server is still loading, and what it has been started as.
+    async fn probe_start(&self, info: &mut ServerInfo, deadline: Instant) -> Result<(), Fault> {
+        let (hello, ping) = tokio::join!(biased; self.hello(deadline), self.ping(deadline));
+        info.is_loading = ping.is_err_and(|fault| is_loading(&fault));
+        let hello = hello?;
+        let text = |name| redis::from_redis_value_ref::<String>(hello.get(name)?).ok();
+        info.is_cluster_node = text("mode").is_some_and(|mode| mode == "cluster");
+        // We cannot tell whether it has I/O threads, and a ping costs much less than a tick.
+        info.defers_acknowledgements = text("server").is_some_and(|name| name == "redis")
+            && text("version").is_some_and(|version| threads_defer(&version));
+        Ok(())
     }
 
     pub(crate) fn record(&self, Look { info, asked }: Look) {
         let info = Arc::new(info);
+        self.looks.inspector.warnings.report(self.server(), &info);
         // A grant that finds the new answer must also find that it has to wait for a replica.
         self.on_replicas_seen(&info, asked);
         *self.looks.newest.lock() = (info, Some(Instant::now()));

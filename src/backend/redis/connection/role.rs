@@ -1,5 +1,7 @@
 //! Finds out whether a server is a master, a replica or a sentinel.
 
+use std::collections::HashMap;
+
 use redis::Value;
 use tokio::time::Instant;
 
@@ -12,18 +14,17 @@ impl Connection {
     /// Asks for the server's current role with `HELLO`, which needs no permission after Redis 6.0.
     /// Returns `None` over RESP2, or if the server does not tell.
     pub(crate) async fn fetch_role(&self, deadline: Instant) -> Result<Option<Role>, Fault> {
+        Ok(self.hello(deadline).await?.get("role").and_then(parse))
+    }
+
+    /// Returns the fields in the reply to `HELLO`. There are none over RESP2, or if it is refused.
+    pub(super) async fn hello(&self, deadline: Instant) -> Result<HashMap<String, Value>, Fault> {
         if !self.speaks_resp3 {
-            return Ok(None);
+            return Ok(HashMap::new());
         }
-        let hello = redis::cmd("HELLO").arg(3).take();
-        match self.request(&hello, deadline).await {
-            Ok(Value::Map(fields)) => {
-                let name = Value::BulkString("role".into());
-                let role = fields.iter().find(|(field, _)| *field == name);
-                Ok(role.and_then(|(_, role)| parse(role)))
-            }
+        match self.request(redis::cmd("HELLO").arg(3), deadline).await {
             Err(fault) if !is_rejection(&fault) => Err(fault),
-            _ => Ok(None),
+            reply => Ok(redis::from_redis_value(reply.unwrap_or(Value::Nil)).unwrap_or_default()),
         }
     }
 

@@ -143,6 +143,7 @@ pub(crate) enum TemporaryState {
     /// The keys are split between two cluster nodes because their slot is being migrated.
     SlotMoving,
     ClusterDown,
+    Loading,
     /// The server is a replica, which cannot `WAIT` until it is promoted.
     Replica,
     /// The master has fewer replicas than its `min-replicas-to-write`.
@@ -182,6 +183,8 @@ impl ServerError {
             Self::Temporary(TemporaryState::ClusterDown)
         } else if mentions_any(error, &WAIT_ON_REPLICA) {
             Self::Temporary(TemporaryState::Replica)
+        } else if mentions(error, "LOADING") {
+            Self::Temporary(TemporaryState::Loading)
         } else if mentions(error, "NOREPLICAS") {
             Self::Temporary(TemporaryState::NoReplicas)
         } else if mentions_any(error, &TEMPORARY) {

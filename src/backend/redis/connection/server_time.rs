@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
+use crate::backend::redis::connection::data_age::wall_clock;
 use crate::types::options::CLOCK_TOLERANCE;
 
 /// The server's clock may be slower than ours by one part in this many. NTP slews by half as much.
@@ -26,6 +27,11 @@ pub(crate) struct ClockError {
 }
 
 impl ClockError {
+    /// Returns `true` if a time in microseconds that has just arrived is far from ours.
+    pub(super) fn is_likely(micros: u64) -> bool {
+        Duration::from_micros(micros.abs_diff(wall_clock())) > CLOCK_TOLERANCE
+    }
+
     /// `there` is the server's time, which it read between `sent` and `replied`.
     fn of(there: SystemTime, sent: SystemTime, replied: SystemTime) -> Option<Self> {
         let (direction, by) = match sent.duration_since(there) {

@@ -175,11 +175,12 @@ impl Connector {
         let server = endpoint.current_server().unwrap_or_else(named);
         Arc::new_cyclic(|this: &Weak<Self>| Self {
             server,
-            inspector: Inspector::new(options.command_timeout),
+            inspector: Inspector::new(options.command_timeout, options.has_checks()),
             masters: Arc::new(Masters::new(
                 Weak::clone(this) as _,
                 endpoint.monitors().is_some(),
                 options.command_timeout,
+                Arc::clone(&options.layout),
             )),
             info: info.set_tcp_settings(settings),
             endpoint,
@@ -304,6 +305,7 @@ impl Connector {
     fn on_failure(&self, mut fault: Fault, server: &str, address: &ConnectionAddr) -> Fault {
         if !fault.permanent {
             self.endpoint.on_unavailable(server);
+            self.options.restart_grace.on_unavailable(server);
         }
         fault.server = endpoint::describe_server(&*self.endpoint, server, address);
         fault

@@ -2,10 +2,8 @@
 //!
 //! A host name can start pointing to a different server at any time, so every new connection asks
 //! its server for its `run_id`. The connection is rejected if another member of the quorum has a
-//! working connection to the same server. A different `run_id` than last time also shows that the
-//! member's server has been restarted or replaced.
+//! working connection to the same server.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -39,18 +37,12 @@ impl DistinctServers {
     pub(crate) fn endpoint(&self) -> impl Endpoint {
         MemberEndpoint {
             connections: Arc::clone(&self.connections),
-            run_id: Mutex::default(),
-            has_new_process: AtomicBool::new(false),
         }
     }
 }
 
 struct MemberEndpoint {
     connections: Arc<Mutex<Vec<Admitted>>>,
-    /// The `run_id` that the member's server reported last.
-    run_id: Mutex<Option<String>>,
-    /// See [`Endpoint::take_process_change`].
-    has_new_process: AtomicBool,
 }
 
 /// A connection that has been accepted into the quorum.
@@ -85,17 +77,9 @@ impl Endpoint for MemberEndpoint {
             if names.any(|name| name != *connection.server()) {
                 return Err(DuplicateServer::fault(connection.server()));
             }
-            let previous = self.run_id.lock().replace(run_id.clone());
-            if previous.is_some_and(|previous| previous != run_id) {
-                self.has_new_process.store(true, Ordering::Relaxed);
-            }
             let health = Arc::downgrade(&connection.health);
             connections.push(Admitted { run_id, health });
             Ok(())
         })
-    }
-
-    fn take_process_change(&self) -> bool {
-        self.has_new_process.swap(false, Ordering::Relaxed)
     }
 }

@@ -59,11 +59,6 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
         None
     }
 
-    /// Returns `true` if the server is known to have been restarted or replaced since the last call.
-    fn take_process_change(&self) -> bool {
-        false
-    }
-
     /// Returns `false` if the named server is known to have been replaced.
     fn is_current(&self, _server: &str) -> bool {
         true

@@ -7,6 +7,7 @@ use redis::{ConnectionInfo, RedisConnectionInfo};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
+use crate::backend::redis::connection::layout::KnownLayout;
 use crate::backend::redis::pool::endpoint::{AddressMap, Endpoint};
 use crate::backend::redis::pool::restart_grace::RestartGrace;
 use crate::config::credentials::Credentials;
@@ -30,11 +31,17 @@ pub(crate) struct ConnectOptions {
     /// The count that `wait_for_replicas` has set, if any.
     pub(crate) replicas: Option<u32>,
     pub(crate) allows_eviction: bool,
+    pub(crate) layout: Arc<KnownLayout>,
     /// The watchdog's runtime, which starts later than the backend.
     pub(crate) watchdog: Arc<OnceLock<Handle>>,
 }
 
 impl ConnectOptions {
+    /// Returns `false` if the user has turned off every default that relies on `INFO`.
+    pub(super) fn has_checks(&self) -> bool {
+        !self.allows_eviction || self.restart_grace.is_automatic() || self.replicas.is_none()
+    }
+
     #[cfg(test)]
     pub(crate) fn for_tests(command_timeout: Duration, resolver: Resolver) -> Self {
         use crate::config::tls::Certificates;
@@ -48,6 +55,7 @@ impl ConnectOptions {
             restart_grace: RestartGrace::new(None),
             replicas: None,
             allows_eviction: false,
+            layout: Arc::default(),
             watchdog: Arc::default(),
         }
     }

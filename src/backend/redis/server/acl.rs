@@ -8,10 +8,11 @@ use crate::backend::redis::connection::error_class::{
     is_forbidden, is_key_forbidden, is_login_refused, is_rejection,
 };
 use crate::backend::redis::connection::failure::Failure;
+use crate::backend::redis::connection::layout::Layout;
 use crate::backend::redis::connection::server_error::is_forbidden_in_script;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script, ServerMode};
-use crate::backend::redis::server::{Server, Sharding};
+use crate::backend::redis::server::Server;
 use crate::error::{Fault, RefusalReason};
 use crate::util::abbreviate::list_keys;
 
@@ -70,7 +71,7 @@ impl Server {
                 // A server that requires keys uses them to pick a shard. The sharding check needs
                 // the same keys, so it cannot run either.
                 if let Router::One(_) = self.router {
-                    self.sharding.get_or_init(|| Sharding::Unknown);
+                    self.options.layout.raise_to(Layout::UnknownProxy);
                 }
                 return Ok(());
             }

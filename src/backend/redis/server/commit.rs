@@ -13,7 +13,6 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::{Arg, Cmd, Pipeline, Value};
@@ -21,11 +20,11 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::backend::redis::connection::expiry::Expiry;
 use crate::backend::redis::connection::health::{MAX_BACKLOG_WAIT, MAX_IDLE};
-use crate::backend::redis::router::Router;
+use crate::backend::redis::connection::layout::Layout;
 use crate::backend::redis::script::{self, Argument};
+use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::redis::server::reply::Reply;
-use crate::backend::redis::server::{Server, Sharding};
 use crate::backend::reply::Committed;
 use crate::backend::{Claim, LeaseStatus};
 use crate::error::{Fault, LostReason, RefusalReason};
@@ -121,17 +120,18 @@ impl Server {
     /// have its keys.
     fn proxy_problem(&self, claims: &[Arc<Claim>]) -> Option<&'static str> {
         let uses_own_tag = |key: &Key| hashed_part(key.name().as_bytes()) == key.tag().as_bytes();
-        match (self.sharding.get()?, claims) {
-            (Sharding::ByHashTag, [claim]) if uses_own_tag(&claim.key) => None,
-            (Sharding::ByHashTag, _) => Some(
+        match (self.layout(), claims) {
+            (Layout::Whole | Layout::Slots | Layout::SpreadSlots, _) => None,
+            (Layout::ProxyByHashTag, [claim]) if uses_own_tag(&claim.key) => None,
+            (Layout::ProxyByHashTag, _) => Some(
                 "a proxy spreads the keys over several servers, so a commit needs a lock on a \
                  single key whose name contains no braces other than a hash tag",
             ),
-            (Sharding::ByWholeKey, _) => Some(
+            (Layout::ProxyByWholeKey, _) => Some(
                 "a proxy spreads the keys over several servers and ignores hash tags, so a commit \
                  cannot reach its keys: turn hash tags on in the proxy",
             ),
-            (Sharding::Unknown, _) => Some(
+            (Layout::UnknownProxy, _) => Some(
                 "a proxy may be spreading the keys over several servers, but the user lacks the \
                  permission to check: grant it access to the keys ~redlease-probe:* (with your \
                  key prefix in front)",
@@ -149,9 +149,7 @@ impl Server {
     ) -> Result<Reply, Fault> {
         // With several servers, only keys that share the lock's hash tag are sure to be on the
         // lock's server.
-        let declares_keys = matches!(self.router, Router::Cluster(_))
-            || self.spreads_slots.load(Ordering::Relaxed)
-            || self.sharding.get().is_some();
+        let declares_keys = self.layout().is_spread();
         let mut keys: Vec<&str> = claims.iter().map(|claim| &**claim.key.name()).collect();
         if weight > 1 {
             let [.., weights] = claims[0].key.shared();

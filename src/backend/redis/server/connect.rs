@@ -1,6 +1,5 @@
 //! Connects to the server, and checks once that it is suitable for locks.
 
-use std::mem::DropGuard;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -10,8 +9,8 @@ use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{is_rejection, is_wait_on_a_replica};
+use crate::backend::redis::connection::replicas::wait::MIN_WAIT;
 use crate::backend::redis::server::Server;
-use crate::backend::redis::server::suitability::warn_about_risks;
 use crate::error::Fault;
 
 impl Server {
@@ -20,12 +19,6 @@ impl Server {
     pub(super) async fn connect(&self, watchdog: &Handle, timeout: Duration) -> Result<(), Fault> {
         let deadline = Instant::now() + timeout;
         self.options.watchdog.get_or_init(|| watchdog.clone());
-        // This also runs if the call is cancelled.
-        let _on_end = DropGuard::new((), |()| {
-            let is_checked = self.is_checked.load(Ordering::Relaxed);
-            self.has_unchecked_risks
-                .store(!is_checked, Ordering::Relaxed);
-        });
         self.router.connect(watchdog, deadline).await?;
         if self.is_checked.load(Ordering::Relaxed) {
             return Ok(());
@@ -42,16 +35,15 @@ impl Server {
         if may_have_shards? {
             self.check_shards(&connection, deadline).await?;
         }
-        if self.sharding.get().is_some() {
-            connection.set_sharded();
+        if self.layout().is_proxied() {
+            connection.report_sharded();
         }
         self.check_uptime(&connection)?;
         self.check_wait(&connection, deadline).await?;
-        if !self.is_checked.swap(true, Ordering::Relaxed) {
-            warn_about_risks(&connection);
-            if let Some(endpoint) = self.router.endpoint() {
-                endpoint.on_locker_connected();
-            }
+        if !self.is_checked.swap(true, Ordering::Relaxed)
+            && let Some(endpoint) = self.router.endpoint()
+        {
+            endpoint.on_locker_connected();
         }
         Ok(())
     }
@@ -63,11 +55,11 @@ impl Server {
             return Ok(());
         }
         let refuse = |why: &str| Err(connection.missing_wait(why));
-        if self.sharding.get().is_some() {
+        if self.layout().is_proxied() {
             return refuse("a proxy spreads the keys over several servers");
         }
         // Waiting for zero replicas would be quicker, but Kvrocks rejects that.
-        let Err(fault) = connection.probe_wait(1, deadline).await else {
+        let Err(fault) = connection.probe_wait(1, MIN_WAIT, deadline).await else {
             return Ok(());
         };
         if is_rejection(&fault) && fault.permanent {

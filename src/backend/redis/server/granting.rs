@@ -30,7 +30,9 @@ impl Server {
         connection: &Arc<Connection>,
         deadline: Instant,
     ) -> Result<(), Fault> {
-        if !self.can_grant(script) {
+        // A busy lock can be handed over within the process for as long as these succeed.
+        let keeps = matches!(script, Script::Keep | Script::SharedKeep);
+        if !keeps && !self.can_grant(script) {
             return Ok(());
         }
         // Loading, a promotion or a new setting does not close the connection, so look again before
@@ -45,7 +47,7 @@ impl Server {
         // A quorum also uses servers that failed the checks at connect time, so check again here.
         self.check_uptime(connection)?;
         match connection.grace.get() {
-            Some(Some(grace)) if Instant::now() < grace.end => {
+            Some(Some(grace)) if !keeps && Instant::now() < grace.end => {
                 Err(Fault::temporary(connection.server(), grace.or_sooner()))
             }
             _ => Ok(()),
@@ -88,7 +90,7 @@ impl Server {
     /// Fails if `restart_grace` is used behind a sharding proxy, where one uptime cannot cover all
     /// of the servers.
     pub(super) fn check_uptime(&self, connection: &Connection) -> Result<(), Fault> {
-        if self.options.restart_grace.is_explicit() && self.sharding.get().is_some() {
+        if self.options.restart_grace.is_explicit() && self.layout().is_proxied() {
             let text = "restart_grace needs the uptime of each server, which is not available \
                         through a proxy that spreads the keys over several servers";
             return Err(connection.refusal(text.to_owned()));

@@ -61,7 +61,7 @@ impl Server {
     ) -> Result<Listing, Fault> {
         let mut listing = Listing::new();
         for master in masters {
-            if self.sharding.get().is_some() {
+            if self.layout().is_proxied() {
                 let text = "cannot list locks through a proxy that spreads the keys over several \
                             servers: connect to each server and list its locks";
                 return Err(master.connection.refusal(text.to_owned()));

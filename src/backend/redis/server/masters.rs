@@ -7,7 +7,6 @@
 use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -96,7 +95,7 @@ impl Server {
         connection: &Connection,
         timeout: Duration,
     ) -> Result<Option<OwnedSlots>, Fault> {
-        if !self.has_slots.load(Ordering::Relaxed) || self.sharding.get().is_some() {
+        if !self.layout().has_slots() || self.layout().is_proxied() {
             return Ok(None);
         }
         let owned_slots = match OwnedSlots::fetch(connection, timeout).await {

@@ -30,11 +30,12 @@ mod transfer;
 mod watch;
 mod weights;
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::backend::Claim;
+use crate::backend::redis::connection::layout::Layout;
 use crate::backend::redis::connection::push::MissingPushes;
 use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::router::Router;
@@ -54,27 +55,6 @@ pub(crate) struct Server {
     in_doubt: InDoubtRequests,
     /// Whether the checks at connect time have passed.
     is_checked: AtomicBool,
-    /// Whether a call to `connect` has ended without checking the server's settings. A quorum uses
-    /// such a server anyway.
-    has_unchecked_risks: AtomicBool,
-    /// Whether the server is known to require that all of a script's keys are in the same slot.
-    has_slots: AtomicBool,
-    /// Set at connect time if the slots are spread over several servers behind a single address.
-    spreads_slots: AtomicBool,
-    /// Set at connect time if a proxy shards the keys across several servers.
-    sharding: OnceLock<Sharding>,
-}
-
-/// How a proxy distributes keys among the servers behind it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sharding {
-    /// Keys with the same hash tag are on the same server.
-    ByHashTag,
-    /// Hash tags are ignored, so no two keys are guaranteed to be on the same server.
-    ByWholeKey,
-    /// The user lacks the permissions needed to find out. The server refuses scripts without keys,
-    /// which is typical of sharding proxies.
-    Unknown,
 }
 
 impl Server {
@@ -86,8 +66,10 @@ impl Server {
         counter_ttl: Duration,
         options: &ConnectOptions,
     ) -> Self {
+        if let Router::Cluster(_) = router {
+            options.layout.raise_to(Layout::SpreadSlots);
+        }
         Self {
-            has_slots: AtomicBool::new(matches!(router, Router::Cluster(_))),
             router,
             prefix: prefix.to_owned(),
             clock,
@@ -97,10 +79,11 @@ impl Server {
             missing_pushes: MissingPushes::default(),
             in_doubt: InDoubtRequests::default(),
             is_checked: AtomicBool::new(false),
-            has_unchecked_risks: AtomicBool::new(false),
-            spreads_slots: AtomicBool::new(false),
-            sharding: OnceLock::new(),
         }
+    }
+
+    fn layout(&self) -> Layout {
+        self.options.layout.get()
     }
 
     /// Returns the leading arguments for the scripts that may pass a lock on to a waiter.

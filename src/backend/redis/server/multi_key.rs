@@ -30,10 +30,10 @@ impl Server {
     /// Returns `None` behind a sharding proxy, where keys in the same slot can be on different
     /// servers.
     pub(in crate::backend) fn slot(&self, key: &Key) -> Option<usize> {
-        match self.sharding.get() {
-            Some(_) => None,
-            None if self.has_slots() => Some(slot(key.name())),
-            None => Some(0),
+        match self.layout() {
+            layout if layout.is_proxied() => None,
+            layout if layout.has_slots() => Some(slot(key.name())),
+            _ => Some(0),
         }
     }
 

@@ -15,8 +15,6 @@
 //! locks safe. They do not check undeclared keys, though, so commits still need to know whether
 //! such a service is sharded.
 
-use std::sync::atomic::Ordering;
-
 use futures_util::future::try_join_all;
 use redis::{Cmd, Value};
 use tokio::time::Instant;
@@ -24,9 +22,10 @@ use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::failure::Failure;
+use crate::backend::redis::connection::layout::Layout;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script};
-use crate::backend::redis::server::{Server, Sharding};
+use crate::backend::redis::server::Server;
 use crate::error::Fault;
 use crate::types::key::Key;
 
@@ -62,18 +61,18 @@ impl Server {
         if self.share_a_server(connection, any_key, deadline).await? {
             return Ok(());
         }
-        if self.has_slots() {
-            self.spreads_slots.store(true, Ordering::Relaxed);
+        if self.layout().has_slots() {
+            self.options.layout.raise_to(Layout::SpreadSlots);
             return Ok(());
         }
         let lock = Key::new("", self.unused_key());
         let tagged = || format!("{{{}}}:{}", lock.tag(), Uuid::new_v4());
-        let sharding = if self.share_a_server(connection, tagged, deadline).await? {
-            Sharding::ByHashTag
+        let layout = if self.share_a_server(connection, tagged, deadline).await? {
+            Layout::ProxyByHashTag
         } else {
-            Sharding::ByWholeKey
+            Layout::ProxyByWholeKey
         };
-        self.sharding.get_or_init(|| sharding);
+        self.options.layout.raise_to(layout);
         Ok(())
     }
 
@@ -88,7 +87,7 @@ impl Server {
         let count_key = new_key();
         let visits = Argument::Number(VISITS.into());
         // If the server has slots, leave the counter key undeclared, like the keys of a commit.
-        let arguments = if self.has_slots() {
+        let arguments = if self.layout().has_slots() {
             [visits, Argument::Text(&count_key)]
         } else {
             [Argument::Key(count_key.as_bytes()), visits]

@@ -4,13 +4,12 @@
 //! services that look like a single server do the same. We check for this at connect time, and
 //! again whenever a script is rejected for this reason.
 
-use std::sync::atomic::Ordering;
-
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::is_cross_slot;
 use crate::backend::redis::connection::failure::Failure;
+use crate::backend::redis::connection::layout::Layout;
 use crate::backend::redis::router::{Router, cluster_node_fault};
 use crate::backend::redis::server::Server;
 use crate::error::Fault;
@@ -18,12 +17,6 @@ use crate::types::key::{probe_keys, slot};
 use crate::util::abbreviate::list_keys;
 
 impl Server {
-    /// Returns `true` if the keys of a script are restricted, either to one slot or, behind a
-    /// sharding proxy, to one lock.
-    pub(crate) fn has_slots(&self) -> bool {
-        self.has_slots.load(Ordering::Relaxed) || self.sharding.get().is_some()
-    }
-
     /// Determines whether a script can use keys in several slots.
     ///
     /// Fails if a single-server locker is connected to one of several cluster masters, which owns
@@ -84,7 +77,7 @@ impl Server {
             return Ok(());
         }
         if keys.iter().any(|key| slot(key) != slot(keys[0])) {
-            self.has_slots.store(true, Ordering::Relaxed);
+            self.options.layout.raise_to(Layout::Slots);
             return Ok(());
         }
         let text = format!(

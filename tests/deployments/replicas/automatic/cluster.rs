@@ -6,7 +6,6 @@ use futures_util::future::join_all;
 use redlease::{LockGuard, Locker};
 use testkit::{Cluster, ClusterOptions, Launch, Network, eventually, slot_of};
 
-use super::until_confirming;
 use crate::replicas::failover::{TTL, builder, hold, locks, overlaps, rivals};
 use crate::replicas::{DAY, assert_unconfirmed};
 
@@ -52,7 +51,7 @@ async fn p14_a_node_that_has_been_demoted_does_not_vouch_for_a_master_that_is_cu
 async fn p13_masters_that_have_replaced_the_others_vouch_for_a_master_without_replicas() {
     let mut cluster = Cluster::start();
     let name = format!("{{{}}}", cluster.key_at(0));
-    until_confirming(&cluster.nodes[0], &name);
+    cluster.nodes[0].until_confirming(&name);
     let builder = Locker::builder().ttl(DAY);
     let locker = builder.cluster(cluster.urls()).await.unwrap();
     let guards = hold(&locks(&locker, &name)).await;

@@ -10,7 +10,7 @@ use redlease::{Credentials, Error, Locker};
 use testkit::{Cluster, DEADLINE, MASTER, Mode, Proxy, Sentinels, Server, eventually};
 use tokio::time::sleep;
 
-use super::{LinkedPair, end_backlog, until_confirming, use_every_lock, waits_during};
+use super::{LinkedPair, end_backlog, use_every_lock, waits_during};
 use crate::common::waiters::within;
 
 async fn assert_locks_work_after(fault: impl AsyncFnOnce(&mut LinkedPair)) {
@@ -132,7 +132,7 @@ async fn a_replica_that_returns_is_awaited_again() {
     pair.link.refuse();
     use_every_lock(&locker).await;
     pair.link.pass();
-    until_confirming(&pair.master, "ready");
+    pair.master.until_confirming("ready");
     let lock = locker.mutex("k");
     let cycles = async || {
         for _ in 0..10 {

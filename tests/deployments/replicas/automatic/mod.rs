@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlease::{Lock, Locker};
-use testkit::{DEADLINE, Launch, Proxy, Server, eventually, eventually_blocking};
+use testkit::{DEADLINE, Launch, Proxy, Server, eventually};
 
 use super::{DAY, Pair};
 use crate::common::waiters::{done, each_kind, queue, skip_time, within};
@@ -29,26 +29,12 @@ impl LinkedPair {
         let [master, replica] = [(); 2].map(|()| launch.clone().start().unwrap());
         let link = Proxy::in_front_of(master.port);
         replica.command::<()>(&["REPLICAOF", "127.0.0.1", &link.port().to_string()]);
-        until_confirming(&master, "ready");
+        master.until_confirming("ready");
         Self {
             master,
             link,
             replica,
         }
-    }
-}
-
-/// Waits until a replica confirms writes, and its master reports it as online. The master must
-/// own `key`.
-fn until_confirming(master: &Server, key: &str) {
-    let mut client = master.client();
-    // The first `WAIT` can succeed before the replica has received anything.
-    for _ in 0..2 {
-        eventually_blocking("a replica confirms a write", || {
-            let mut write = redis::pipe();
-            write.set(key, 1).ignore().cmd("WAIT").arg(1).arg(100);
-            write.query::<(u32,)>(&mut client).unwrap().0 > 0
-        });
     }
 }
 
@@ -160,7 +146,7 @@ async fn p14_an_idle_connection_waits_for_a_replica_that_attached_over_a_minute_
     let locker = builder.connect(master.url()).await.unwrap();
     let replica = Server::start();
     replica.replicate(&master);
-    until_confirming(&master, "ready");
+    master.until_confirming("ready");
     skip_time(Duration::from_secs(75)).await;
 
     let acquire = async { locker.mutex("k").lock().await.unwrap() };

@@ -15,7 +15,7 @@ const GRACE: Duration = Duration::from_secs(2);
 /// Makes the server report a start of its own, whose `run_id` consists of `digit`.
 fn report_start(proxy: &Proxy, digit: char, uptime: u64) {
     let run_id = digit.to_string().repeat(40);
-    let info = format!("run_id:{run_id}\r\nuptime_in_seconds:{uptime}");
+    let info = format!("role:master\r\nrun_id:{run_id}\r\nuptime_in_seconds:{uptime}");
     proxy.replace("INFO", &["ECHO", &info]);
 }
 
@@ -77,10 +77,9 @@ async fn the_first_call_of_a_lazy_locker_succeeds_on_a_new_server_whatever_its_l
 
 #[tokio::test]
 async fn there_is_no_wait_for_an_older_server_or_one_that_does_not_report_its_start() {
-    let setups: [fn(&Proxy); 5] = [
+    let setups: [fn(&Proxy); 4] = [
         |proxy| report_start(proxy, 'a', 15),
-        |proxy| report_start(proxy, '0', 0),
-        |proxy| proxy.replace("INFO", &["ECHO", "uptime_in_seconds:0"]),
+        |proxy| report_start(proxy, '0', 15),
         |proxy| proxy.replace("INFO", &["ECHO", &format!("run_id:{}", "a".repeat(40))]),
         |proxy| proxy.answer("INFO", "ERR unknown command 'INFO'"),
     ];
@@ -90,6 +89,16 @@ async fn there_is_no_wait_for_an_older_server_or_one_that_does_not_report_its_st
         set_up(&proxy);
         assert_no_wait(bare(proxy.url())).await;
     }
+}
+
+#[tokio::test]
+async fn a_process_waits_for_a_new_server_without_a_run_id() {
+    let server = Server::start();
+    let proxy = Proxy::in_front_of(server.port);
+    report_start(&proxy, '0', 0);
+    let began = Instant::now();
+    Locker::connect(bare(proxy.url())).await.unwrap();
+    assert!(began.elapsed() >= GRACE);
 }
 
 #[tokio::test]

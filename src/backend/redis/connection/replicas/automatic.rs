@@ -10,13 +10,15 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, Fuse, FusedFuture, FutureExt};
 use parking_lot::Mutex;
+use redis::Value;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_wait_on_a_replica;
+use crate::backend::redis::connection::error_class::{is_loading, is_wait_on_a_replica};
 use crate::backend::redis::connection::info::{Replicas, ServerInfo};
+use crate::backend::redis::connection::layout::KnownLayout;
 use crate::backend::redis::connection::look::Answered;
 use crate::backend::redis::connection::replicas::report::Reports;
 use crate::backend::redis::connection::replicas::state::{Answer, LookNeed, State, Step};
@@ -29,6 +31,10 @@ use crate::error::{Fault, TooFewReplicas};
 use crate::telemetry::metrics::measurement::MissingReplicas;
 use crate::util::panic::catch_panic;
 use crate::util::task::spawn_boxed_on;
+
+/// How long a replica gets to show itself if the server refuses `INFO`. Without one, each look blocks the
+/// connection for this long.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Whoever decides on failovers.
 pub(crate) trait Witness: Send + Sync {
@@ -50,8 +56,7 @@ pub(crate) struct Masters {
     /// The last change of [`State::had_replica`] in any of them.
     had_replica: AtomicBool,
     wait_answered: Answered,
-    /// Whether a proxy spreads the requests over several masters, so that `WAIT` means nothing.
-    is_sharded: AtomicBool,
+    layout: Arc<KnownLayout>,
     reports: Reports,
 }
 
@@ -73,6 +78,7 @@ impl Masters {
         witness: Weak<dyn Witness>,
         is_monitored: bool,
         command_timeout: Duration,
+        layout: Arc<KnownLayout>,
     ) -> Self {
         Self {
             witness,
@@ -84,7 +90,7 @@ impl Masters {
             processes: Mutex::default(),
             had_replica: AtomicBool::new(false),
             wait_answered: Answered::default(),
-            is_sharded: AtomicBool::new(false),
+            layout,
             reports: Reports::new(),
         }
     }
@@ -116,9 +122,9 @@ impl Automatic {
         })
     }
 
-    /// Returns the server's process, unless there is nothing to decide.
+    /// Returns the server's process, unless a proxy hides several masters, so that `WAIT` means nothing.
     fn master(&self) -> Option<&Master> {
-        let is_sharded = self.masters.is_sharded.load(Ordering::Relaxed);
+        let is_sharded = self.masters.layout.get().is_proxied();
         self.master.get().filter(|_| !is_sharded).map(|it| &**it)
     }
 
@@ -182,7 +188,7 @@ impl Automatic {
                     self.update(connection, |state| state.on_timeout(Instant::now()));
                 }
             }
-            Err(fault) if self.masters.wait_answered.is_refusal(fault) => {
+            Err(fault) if self.masters.wait_answered.on_error(fault) => {
                 self.masters.reports.cannot_wait(connection, &fault.cause);
                 self.update(connection, State::on_wait_refused);
                 return Ok(Waited::Skipped);
@@ -317,6 +323,28 @@ impl Automatic {
         self.masters.reports.no_replica(connection, replicas, since);
     }
 
+    pub(super) async fn probe(
+        &self,
+        connection: &Connection,
+        deadline: tokio::time::Instant,
+    ) -> Result<Replicas, Fault> {
+        if self.confirming().is_some() {
+            return Ok(Replicas::Probed { has_answered: true });
+        }
+        let timeout = PROBE_TIMEOUT.min(self.masters.required.timeout());
+        let has_answered = match connection.probe_wait(1, timeout, deadline).await {
+            Ok(count) => {
+                self.masters.wait_answered.set();
+                matches!(count, Value::Int(1..))
+            }
+            Err(fault) if is_loading(&fault) => false,
+            Err(fault) if is_wait_on_a_replica(&fault) => return Ok(Replicas::Demoted),
+            Err(fault) if self.masters.wait_answered.on_error(&fault) => return Ok(Replicas::None),
+            Err(fault) => return Err(fault),
+        };
+        Ok(Replicas::Probed { has_answered })
+    }
+
     /// Fails if a proxy hangs up on `WAIT`, so that the caller falls back to RESP2, which never sends it.
     pub(super) async fn try_wait(
         &self,
@@ -333,13 +361,12 @@ impl Automatic {
         Ok(())
     }
 
-    /// Stops waiting for replicas on all connections to this address, because it leads to several masters.
-    pub(super) fn set_sharded(&self, connection: &Connection) {
-        if self.expects_replica() {
+    /// Reports that a sharding proxy keeps us from waiting for the replica that the connection has seen.
+    pub(super) fn report_sharded(&self, connection: &Connection) {
+        if (self.master.get()).is_some_and(|master| master.state.lock().expects_replica()) {
             let why = "a proxy spreads the keys over several servers";
             self.masters.reports.cannot_wait(connection, why);
         }
-        self.masters.is_sharded.store(true, Ordering::Relaxed);
     }
 }
 

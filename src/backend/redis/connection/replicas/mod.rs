@@ -17,7 +17,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::info::ServerInfo;
+use crate::backend::redis::connection::info::{Replicas, ServerInfo};
 use crate::backend::redis::connection::replicas::automatic::Automatic;
 use crate::backend::redis::connection::replicas::forecast::Forecast;
 use crate::backend::redis::connection::replicas::state::LookNeed;
@@ -161,6 +161,14 @@ impl Connection {
         }
     }
 
+    /// Asks with `WAIT` whether the server has a replica, if its `INFO` does not say and we need to know.
+    pub(super) async fn probe_replicas(&self, deadline: Instant) -> Result<Replicas, Fault> {
+        match self.replicas.automatic() {
+            Some(automatic) => automatic.probe(self, deadline).await,
+            None => Ok(Replicas::None),
+        }
+    }
+
     /// If a new connection is going to wait for a replica by default, checks that it survives `WAIT`.
     pub(crate) async fn try_wait(&self, deadline: Instant) -> Result<(), Fault> {
         match self.replicas.automatic() {
@@ -169,10 +177,10 @@ impl Connection {
         }
     }
 
-    /// Records that the address leads to several masters, so that `WAIT` means nothing.
-    pub(crate) fn set_sharded(&self) {
+    /// Reports that the address leads to several masters, so that `WAIT` means nothing.
+    pub(crate) fn report_sharded(&self) {
         if let Some(automatic) = self.replicas.automatic() {
-            automatic.set_sharded(self);
+            automatic.report_sharded(self);
         }
     }
 

@@ -47,6 +47,8 @@ const DISTANT_AFTER: Duration = Duration::from_secs(3);
 const GONE_AFTER: Duration = Duration::from_secs(60);
 /// How often to ask where the address leads after that. An operator can take minutes to move it.
 const FOLLOW_EVERY: Duration = Duration::from_secs(4);
+/// By default, a master keeps its backlog for this long after its last replica has left.
+const BACKLOG_TTL: Duration = Duration::from_hours(1);
 /// Replaces [`MAX_INFO_AGE`] in the first minute if replicas are likely to appear, for example because
 /// the master has restarted.
 const LOOK_SOON: Duration = Duration::from_secs(3);
@@ -222,7 +224,9 @@ impl State {
     pub(super) fn look_need(&self, now: Instant) -> LookNeed {
         let age = now - self.looked;
         let is_new = now < self.created + MAX_INFO_AGE;
-        let is_likely = || self.had_replica || self.may_have_missed_failover();
+        // After a failover, the old master soon returns as a replica.
+        let may_be_promoted = self.is_monitored && matches!(self.replicas, Replicas::Probed { .. });
+        let is_likely = || self.had_replica || may_be_promoted || self.may_have_missed_failover();
         match self.mode {
             Mode::Missing(_) if age >= STALE_LOOK => LookNeed::BeforeGrant,
             Mode::Missing(_) if age >= VOUCHED_FOR => LookNeed::Background,
@@ -341,21 +345,29 @@ impl State {
     fn start_waiting_if_needed(&mut self) {
         let missing = Mode::Missing(Gap::new(self.looked));
         self.mode = match self.replicas {
-            Replicas::Online => Mode::Confirming,
+            replicas if replicas.may_confirm() => Mode::Confirming,
             Replicas::Lagging | Replicas::Demoted => missing,
             // A backup with `redis-cli --rdb` also leaves a backlog, so on a single server it proves
             // nothing by itself.
             Replicas::Unlisted { .. } if self.is_monitored || self.had_replica => missing,
-            Replicas::Unlisted { .. } | Replicas::None | Replicas::WithoutBacklog => {
+            Replicas::Probed { .. } if self.had_replica => missing,
+            _ => {
                 self.had_replica &= self.looked < self.created + MAX_INFO_AGE;
                 Mode::Absent
             }
         };
     }
 
-    /// A master keeps its backlog for an hour after its last replica has left.
     fn stop_waiting_without_backlog(&mut self) {
-        if matches!(self.replicas, Replicas::None | Replicas::WithoutBacklog) {
+        let has_ended = match self.replicas {
+            Replicas::None | Replicas::WithoutBacklog => true,
+            Replicas::Probed { has_answered } => {
+                let is_old = |since| since + BACKLOG_TTL <= self.looked;
+                !has_answered && self.missing_since().is_some_and(is_old)
+            }
+            _ => false,
+        };
+        if has_ended {
             (self.mode, self.had_replica) = (Mode::Absent, false);
         }
     }

@@ -32,7 +32,7 @@ use crate::util::task::yield_once;
 /// The timeout for `WAIT` is the command timeout divided by this number.
 const WAITS_PER_COMMAND_TIMEOUT: u32 = 4;
 /// `WAIT` takes its timeout in milliseconds, and treats 0 as no timeout.
-const MIN_WAIT: Duration = Duration::from_millis(1);
+pub(crate) const MIN_WAIT: Duration = Duration::from_millis(1);
 /// `WAIT` delays the releases and heartbeats behind it, so it is kept short even if
 /// `command_timeout` is long.
 const MAX_WAIT: Duration = Duration::from_secs(1);
@@ -163,17 +163,25 @@ impl Connection {
         (WaitRequest { callers, caller }, WaitResult(outcome))
     }
 
-    /// Sends a `WAIT` for `count` replicas that returns almost immediately.
-    pub(crate) async fn probe_wait(&self, count: u32, deadline: Instant) -> Result<Value, Fault> {
-        let wait = wait_command(count, MIN_WAIT);
-        self.send_waking(self.request(&wait, deadline), MIN_WAIT)
+    /// Sends a `WAIT` that confirms no write. Its `timeout` must be too short to hold up other requests.
+    pub(crate) async fn probe_wait(
+        &self,
+        count: u32,
+        timeout: Duration,
+        deadline: Instant,
+    ) -> Result<Value, Fault> {
+        let wait = wait_command(count, timeout);
+        self.send_waking(self.request(&wait, deadline), timeout)
             .await
     }
 
     /// Fails if the server replies to `WAIT n` with `n` regardless of its replicas, as some proxies
     /// do (P14), or with an error.
     pub(crate) async fn refuse_fake_wait(&self, deadline: Instant) -> Result<(), Fault> {
-        match self.probe_wait(IMPOSSIBLE_REPLICAS, deadline).await? {
+        match self
+            .probe_wait(IMPOSSIBLE_REPLICAS, MIN_WAIT, deadline)
+            .await?
+        {
             Value::Int(confirmed) if confirmed >= IMPOSSIBLE_REPLICAS.into() => {
                 let text = format!(
                     "WAIT claims that {confirmed} replicas have confirmed, so a proxy is replying \

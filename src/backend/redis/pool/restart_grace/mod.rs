@@ -12,12 +12,10 @@
 
 mod automatic;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::backend::InGrace;
@@ -26,6 +24,7 @@ use crate::backend::redis::connection::error_class::{is_forbidden, is_protocol_m
 use crate::backend::redis::connection::info::ServerInfo;
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
+use crate::telemetry::throttle::Throttle;
 use crate::types::options::margin;
 
 /// Redis computes its uptime from two timestamps in whole seconds, so it can be this much too high.
@@ -46,13 +45,33 @@ impl RestartGrace {
             Some(longest_ttl) => Self::Explicit(Explicit {
                 longest_ttl,
                 has_read_uptime: AtomicBool::new(false),
-                reported: Mutex::default(),
+                reported: Throttle::every(
+                    longest_ttl + margin(longest_ttl) + 2 * UPTIME_RESOLUTION,
+                ),
             }),
         })
     }
 
     pub(crate) fn is_explicit(&self) -> bool {
         matches!(self, Self::Explicit(_))
+    }
+
+    pub(super) fn is_automatic(&self) -> bool {
+        matches!(self, Self::Automatic)
+    }
+
+    /// Records that no connection to the server could be opened.
+    pub(super) fn on_unavailable(&self, server: &str) {
+        if self.is_automatic() {
+            automatic::on_unavailable(server);
+        }
+    }
+
+    /// Records that the connection has been lost, if it has.
+    pub(super) fn check_lost(&self, connection: &Connection) {
+        if let (Self::Automatic, Some(time)) = (self, connection.health.broken_at()) {
+            automatic::on_lost(connection.server(), time);
+        }
     }
 
     /// Sets the grace period of a new connection.
@@ -65,6 +84,8 @@ impl RestartGrace {
             Self::Off => None,
             // Holders cannot ask such a server either, so the period starts later.
             Self::Automatic if connection.info().is_loading => return Ok(()),
+            // This is usually a proxy, whose connections say nothing about the servers behind it.
+            Self::Automatic if !connection.speaks_resp3 => None,
             Self::Automatic => automatic::grace(connection.server(), &connection.info()),
             Self::Explicit(explicit) => {
                 let end = explicit.fetch_end(connection, deadline).await?;
@@ -86,8 +107,8 @@ pub(crate) struct Explicit {
     longest_ttl: Duration,
     /// Whether any server has reported its uptime.
     has_read_uptime: AtomicBool,
-    /// For each server, the `run_id` of the last process whose grace period was logged.
-    reported: Mutex<HashMap<Arc<str>, Option<String>>>,
+    /// The addresses and `run_id`s whose grace period has been logged, for as long as one lasts.
+    reported: Throttle<(Arc<str>, Option<String>)>,
 }
 
 impl Explicit {
@@ -110,8 +131,11 @@ impl Explicit {
         let remaining = remaining_grace(self.longest_ttl, uptime);
         // Count from the reply, because the server read its clock at some point before that.
         let end = Instant::now() + remaining;
-        if !remaining.is_zero() {
-            self.report(connection.server(), info.run_id.clone(), remaining);
+        let server = Arc::clone(connection.server());
+        if !remaining.is_zero()
+            && (self.reported).allows((Arc::clone(&server), info.run_id.clone()))
+        {
+            report_grace(server, remaining);
         }
         Ok(end)
     }
@@ -141,18 +165,6 @@ impl Explicit {
                 refuse("but sending it closed the connection, which happens with some proxies")
             }
             outcome => outcome,
-        }
-    }
-
-    /// Logs a server's grace period, once per restart.
-    fn report(&self, server: &Arc<str>, run_id: Option<String>, remaining: Duration) {
-        let server = Arc::clone(server);
-        let last = self
-            .reported
-            .lock()
-            .insert(Arc::clone(&server), run_id.clone());
-        if last != Some(run_id) {
-            report_grace(server, remaining);
         }
     }
 }

@@ -1,0 +1,148 @@
+//! The default protections for a user with the common rule `+@all -@dangerous`, which forbids `INFO` and
+//! `ROLE`.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redlease::{Builder, Lock, LockGuard, Locker};
+use testkit::*;
+
+use crate::common::waiters::{each_kind, within};
+
+const DAY: Duration = Duration::from_hours(24);
+const WITH_CHANNELS: &str = "user ann on >pw ~* &* +@all -@dangerous";
+const WITHOUT_CHANNELS: &str = "user ann on >pw ~* resetchannels +@all -@dangerous";
+
+fn as_ann(url: String) -> String {
+    url.replace("redis://", "redis://ann:pw@")
+}
+
+fn launch(user: &str) -> Option<Launch> {
+    let has_users = Server::start().has_channel_acls();
+    has_users.then(|| Launch::default().configuration(user))
+}
+
+async fn hold(locks: impl IntoIterator<Item = Lock>) -> Vec<LockGuard> {
+    let lock = async |lock: Lock| lock.lock().await.unwrap();
+    join_all(locks.into_iter().map(lock)).await
+}
+
+/// Takes the locks of [`each_kind`] from their holders, and returns how many had not noticed by then.
+async fn overlaps(guards: &[LockGuard], rival: &Locker) -> usize {
+    let mut rivals = each_kind(rival);
+    rivals[1] = rival.writer("reader");
+    let overlap = async |(guard, rival): (&LockGuard, Lock)| {
+        let _second = rival.outage_limit(DEADLINE).lock().await.unwrap();
+        !guard.is_lost()
+    };
+    let all = join_all(guards.iter().zip(rivals).map(overlap));
+    let all = within(DEADLINE, "the rival gets the locks", all).await;
+    all.into_iter().filter(|is_overlap| *is_overlap).count()
+}
+
+async fn assert_a_failover_gives_no_second_holder(user: &str) {
+    let Some(launch) = launch(user) else {
+        return;
+    };
+    let set = Replicated::with(1, launch);
+    set.servers[0].until_confirming("ready");
+    let address = Proxy::in_front_of(set.servers[0].port);
+    let builder = Locker::builder().ttl(Duration::from_secs(3));
+    let holder = builder.connect(as_ann(address.url())).await.unwrap();
+    let guards = hold(each_kind(&holder)).await;
+
+    // The witness vouches for as long as the address stays.
+    set.servers[1].promote();
+    let accepted = address.accepted();
+    guards[0].renew().await.unwrap();
+    assert!(address.accepted() > accepted, "the witness should be asked");
+
+    address.redirect_to(set.servers[1].port);
+    set.servers[1].command::<()>(&["FLUSHALL"]);
+    let lost = join_all(guards.iter().map(|it| it.lost().cancelled_owned()));
+    within(DEADLINE, "the holder leaves the old master", lost).await;
+}
+
+#[tokio::test]
+async fn p1_a_holder_leaves_the_old_master_after_a_failover() {
+    assert_a_failover_gives_no_second_holder(WITH_CHANNELS).await;
+}
+
+#[tokio::test]
+async fn p1_a_holder_without_channels_leaves_the_old_master_after_a_failover() {
+    assert_a_failover_gives_no_second_holder(WITHOUT_CHANNELS).await;
+}
+
+#[tokio::test]
+async fn p13_on_a_cluster_the_replica_is_awaited_and_locks_work_while_it_is_down() {
+    let Some(launch) = launch(WITH_CHANNELS) else {
+        return;
+    };
+    let mut cluster = Cluster::with(&ClusterOptions {
+        launch,
+        ..ClusterOptions::default()
+    });
+    cluster.nodes[0].until_confirming(&cluster.key_at(0));
+    let urls = cluster.urls().into_iter().map(as_ann);
+    let locker = Locker::builder().ttl(DAY).cluster(urls).await.unwrap();
+    let lock = || locker.mutex(cluster.key_at(0));
+    let (lock, other) = (lock(), lock());
+    let waits = cluster.nodes[0].calls("wait");
+    let guard = lock.lock().await.unwrap();
+    assert!(cluster.nodes[0].calls("wait") > waits);
+
+    let replica = cluster.replicas_of(0)[0];
+    cluster.nodes[replica].kill();
+    guard.renew().await.unwrap();
+    other.run(async |_| ()).await.unwrap();
+}
+
+#[tokio::test]
+async fn p1_a_writable_replica_grants_nothing() {
+    let Some(launch) = launch(WITH_CHANNELS) else {
+        return;
+    };
+    let set = Replicated::with(1, launch.and(&["--replica-read-only", "no"]));
+    let locker = Locker::connect(as_ann(set.servers[1].url())).await.unwrap();
+    let lock = locker.mutex("k").outage_limit(Duration::ZERO);
+    assert!(lock.lock().await.is_err());
+}
+
+/// `url` leads to the server through the proxy, for a user or a server that hides its start.
+async fn assert_an_empty_restart_gives_no_second_holder(
+    mut server: Server,
+    url: fn(&Proxy) -> String,
+) {
+    let [holders, rivals] = [(); 2].map(|()| Proxy::in_front_of(server.port));
+    let connect = async |builder: Builder, url| builder.ttl(DAY).connect(url).await.unwrap();
+    let holder = connect(Locker::builder(), url(&holders)).await;
+    let guards = hold(each_kind(&holder)).await;
+    let rival = connect(Locker::builder(), bare(url(&rivals))).await;
+
+    // The rival is idle, so it only sees its connections close. The holder is a little slower.
+    holders.hold();
+    server.restart();
+    let reconnect = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        holders.pass();
+    };
+    assert_eq!(tokio::join!(overlaps(&guards, &rival), reconnect).0, 0);
+}
+
+#[tokio::test]
+async fn p1_an_empty_restart_gives_no_second_holder() {
+    let Some(launch) = launch(WITH_CHANNELS) else {
+        return;
+    };
+    let server = launch.start().unwrap();
+    assert_an_empty_restart_gives_no_second_holder(server, |link| as_ann(link.url())).await;
+}
+
+#[tokio::test]
+async fn p1_an_empty_restart_of_a_server_without_a_run_id_gives_no_second_holder() {
+    assert_an_empty_restart_gives_no_second_holder(Server::start(), |link| {
+        link.replace("INFO", &["ECHO", "role:master\r\nuptime_in_seconds:30"]);
+        link.url()
+    })
+    .await;
+}
