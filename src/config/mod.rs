@@ -3,6 +3,7 @@
 pub(crate) mod credentials;
 pub(crate) mod deployment_url;
 mod duration;
+mod mangled_options;
 pub(crate) mod provider;
 pub(crate) mod safety;
 pub(crate) mod tls;

@@ -1,7 +1,7 @@
 //! Parses the URL of a single server.
 //!
 //! redis-rs silently ignores URL options that it does not know. We reject such an option if
-//! [`option_conflict`] finds a problem with it, and log a warning otherwise.
+//! [`option_conflict`] or [`mangled_option`] finds a problem with it, and log a warning otherwise.
 //!
 //! An unescaped `/`, `?` or `#` in a password ends the part of the URL that redis-rs reads
 //! credentials from. The start of the password is then parsed as the port, and the rest as an
@@ -11,6 +11,7 @@
 use redis::{ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
 
 use crate::config::deployment_url::{FORMS, advice_on_several_servers};
+use crate::config::mangled_options::mangled_option;
 use crate::config::safety::Setting;
 use crate::config::tls::{self, Certificates};
 use crate::config::url_options::option_conflict;
@@ -60,6 +61,12 @@ pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<Connection
     let ignored = ignored_options(url);
     for (name, value) in &ignored {
         if let Some(problem) = option_conflict(name, value, &info, certificates) {
+            return refuse(&problem);
+        }
+        // An option that repeats the password can contain any character.
+        if info.redis_settings().password() != Some(value)
+            && let Some(problem) = mangled_option(name, value)
+        {
             return refuse(&problem);
         }
     }

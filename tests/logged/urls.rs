@@ -92,6 +92,48 @@ async fn a_misleading_url_is_invalid_and_the_error_shows_the_correct_form() {
 }
 
 #[tokio::test]
+async fn a_mangled_option_is_invalid_rather_than_ignored() {
+    let server = Server::start();
+    let host = format!("redis://127.0.0.1:{}", server.port);
+    for (options, advice) in [
+        ("?family=0?wait_for_replicas=1", "with &"),
+        ("?family=0;wait_for_replicas=1", "with &"),
+        ("?family=0,restart_grace=60", "with &"),
+        ("?family=0%26restartGrace%3D60", "with &"),
+        ("?timeout=5?db=2", "with &"),
+        ("?timeout=5?password=Xk9", "with &"),
+        ("?family=0&amp;wait_for_replicas=1", "wait_for_replicas="),
+        ("?wait_for_replica=1", "wait_for_replicas="),
+        ("?wait_replicas=1", "wait_for_replicas="),
+        ("?replicas=1", "wait_for_replicas="),
+        ("#wait_for_replicas=1", "wait_for_replicas="),
+        ("?restart_garce=Xk9", "restart_grace="),
+        ("?restart_grace_period=60", "restart_grace="),
+        ("?alowEviction=true", "allow_eviction="),
+    ] {
+        let url = format!("{host}/{options}");
+        let mut outcomes = outcomes(&url, &host).await;
+        let cluster = url.replace("redis:", "redis+cluster:");
+        outcomes.push(Locker::builder().connect_lazily(cluster).map(drop));
+        for outcome in outcomes {
+            let Err(error @ Error::Invalid { .. }) = outcome else {
+                panic!("expected `Error::Invalid` for {url}, got {outcome:?}");
+            };
+            let text = text_of(&error);
+            assert!(text.contains(advice) && !text.contains("Xk9"), "{text}");
+        }
+    }
+    for url in [
+        "redis://a?read_from_replicas=true&readFrom=replica&use_replicas=1&replica=true",
+        "redis://a?wait_for_ready=1&wait_timeout=5&allowAdmin=true&no_evict=on",
+        "redis://a?client_name=restart-grace-test&tags=env=prod,team=R%26D",
+        "redis://:a%3Fb=c@a?password=a?b=c",
+    ] {
+        Locker::builder().connect_lazily(url).expect(url);
+    }
+}
+
+#[tokio::test]
 async fn no_part_of_a_password_is_shown_however_it_is_written() {
     logs::capture();
     let server = Server::with(&["--requirepass", "right"]);
