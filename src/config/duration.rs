@@ -4,34 +4,40 @@
 
 use std::time::Duration;
 
-use humantime::DurationError;
-
 const EXPECTED: &str =
     "expected a duration such as 30s, 1.5h or 1h30m, with the units ms, s, m, h or d";
-const TOO_LONG: &str = "the duration is too long, or has too many decimal places";
+const TOO_LONG: &str = "the duration is too long";
 
 /// Parses a duration such as `30s`, `1.5m`, `5 min` or `1h30m`. A bare number means seconds.
+///
+/// humantime only supplies the units. It would read `1 30s` as 130 s, refuse `0.333h`, and panic on
+/// some sums that overflow.
 pub(crate) fn parse(text: &str) -> Result<Duration, &'static str> {
     // To humantime, an uppercase `M` means months.
-    let text = text.trim().to_lowercase();
-    let unit = text.trim_start_matches(|letter: char| letter.is_ascii_digit() || letter == '.');
-    let Ok(number) = text[..text.len() - unit.len()].parse::<f64>() else {
-        return Err(EXPECTED);
-    };
-    if unit.contains(|letter: char| letter.is_ascii_digit()) {
-        return parse_exactly(&text);
+    let mut text = text.trim().to_lowercase();
+    if text.chars().all(is_in_number) {
+        text.push('s');
     }
-    // humantime refuses a fraction that it would have to round, such as `0.333h`.
-    let unit = parse_exactly(&format!("1{}", if unit.is_empty() { "s" } else { unit }))?;
-    Duration::try_from_secs_f64(number * unit.as_secs_f64()).or(Err(TOO_LONG))
+    let (mut total, mut rest) = (Duration::ZERO, text.as_str());
+    while !rest.is_empty() {
+        let (number, after_number) = split_before(rest, |letter| !is_in_number(letter));
+        let (unit, after_unit) = split_before(after_number, |letter| letter.is_ascii_digit());
+        let number: f64 = number.parse().or(Err(EXPECTED))?;
+        // humantime's own messages quote the value, which could be a misplaced password.
+        let unit = humantime::parse_duration(&format!("1{unit}")).or(Err(EXPECTED))?;
+        let term = Duration::try_from_secs_f64(number * unit.as_secs_f64()).or(Err(TOO_LONG))?;
+        total = total.checked_add(term).ok_or(TOO_LONG)?;
+        rest = after_unit;
+    }
+    Ok(total)
 }
 
-fn parse_exactly(text: &str) -> Result<Duration, &'static str> {
-    // humantime's own messages quote the value, which could be a misplaced password.
-    humantime::parse_duration(text).map_err(|error| match error {
-        DurationError::NumberOverflow => TOO_LONG,
-        _ => EXPECTED,
-    })
+fn is_in_number(letter: char) -> bool {
+    letter.is_ascii_digit() || letter == '.'
+}
+
+fn split_before(text: &str, is_next: impl Fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(is_next).unwrap_or(text.len()))
 }
 
 #[cfg(test)]
@@ -69,10 +75,17 @@ mod tests {
     #[test]
     fn malformed_durations_are_rejected() {
         for text in [
-            "", "s", "-1s", "1e3", "inf", "1 2", "1,5h", "1h30", "1x", ".",
+            "", "s", "-1s", "1e3", "inf", "1 2", "1,5h", "1h30", "1x", ".", "1 30s", "1h 1 30s",
+            "1.5 5s", "1h.30m",
         ] {
             assert!(parse(text).is_err(), "{text:?} should be rejected");
         }
-        assert!(parse(&"9".repeat(30)).is_err());
+        for text in [
+            &"9".repeat(30),
+            "18446744073709551615s1000ms",
+            &"500000000000y".repeat(2),
+        ] {
+            assert_eq!(parse(text), Err(TOO_LONG));
+        }
     }
 }

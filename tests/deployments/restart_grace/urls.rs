@@ -88,6 +88,10 @@ fn bad_and_contradictory_values_are_invalid() {
             .restart_grace(Duration::ZERO);
         assert_invalid(lazily(builder, &one), option);
     }
+    for value in ["18446744073709551615s1000ms", "1%2030s", "1h%201%2030s"] {
+        let query = format!("restart_grace={value}");
+        assert_invalid(lazily(Locker::builder(), &query), "restart_grace");
+    }
     let quorum = "redis+quorum://a,b,c?wait_for_replicas=1";
     assert_invalid(
         Locker::builder().connect_lazily(quorum),
