@@ -576,7 +576,7 @@ impl LockGuard {
     /// already be committed.
     ///
     /// The release needs your runtime. If that may be blocked for long, drop the guard instead, so that
-    /// the watchdog releases the lock.
+    /// the watchdog releases the lock. A [minimum hold](crate::Lock::hold_at_least) applies either way.
     ///
     /// A loss can go undetected in two cases: when the release has to be retried, and when the lock
     /// is [handed over](crate::Lock::handover_for) to another task without contacting Redis.

@@ -48,7 +48,7 @@ impl Unlock {
     /// Has the watchdog check the keys of `leases`, unless the result is dropped soon.
     pub(super) fn begin(core: &Arc<LockerCore>, leases: &[LeaseRef]) -> Option<Self> {
         let LeaseRef { lease, claim, .. } = &leases[0];
-        // If the key expires before the end of a minimum hold, the call has really failed.
+        // The watchdog sends the release itself if a minimum hold outlasts the key.
         if lease.was_lost() || claim.min_hold_left(lease.deadline()).is_some() {
             return None;
         }

@@ -1,12 +1,18 @@
 //! Implements `unlock`, where the holder sends the release on its own task and waits for the reply.
+//!
+//! The exception is a release that has to store a minimum hold. The watchdog sends that one, because
+//! the hold would be lost if the holder's runtime were blocked until the key expires.
 
 use std::slice;
 use std::sync::Arc;
 
+use tokio::sync::oneshot;
+
+use crate::backend::Claim;
 use crate::backend::retry::RetryBudget;
 use crate::error::Error;
 use crate::lease::Lease;
-use crate::table::ReleaseStep;
+use crate::table::{ReleaseStep, Requester};
 use crate::watchdog::release::Release;
 use crate::watchdog::release::late_unlocks::Unlock;
 use crate::watchdog::{MultiKeyLock, SingleKeyLock};
@@ -59,7 +65,41 @@ impl MultiKeyLock {
 impl Release {
     /// Sends the release, retrying for as long as a holder should wait. Fails with [`Error::Lost`]
     /// if any key was no longer ours when `unlock` began.
-    async fn wait(mut self, lease: &Lease, unlock: Option<Unlock>) -> Result<(), Error> {
+    async fn wait(self, lease: &Arc<Lease>, unlock: Option<Unlock>) -> Result<(), Error> {
+        let outlasts_key = |claim: &Arc<Claim>| claim.min_hold_left(lease.deadline()).is_some();
+        if self.claims().any(outlasts_key) {
+            let reply = self.complete_on_watchdog(Arc::clone(lease));
+            return reply
+                .await
+                .unwrap_or_else(|_| Err(Error::closed(lease.key().name())));
+        }
+        self.complete(lease, unlock).await
+    }
+
+    fn complete_on_watchdog(mut self, lease: Arc<Lease>) -> oneshot::Receiver<Result<(), Error>> {
+        self.requester = Requester::Watchdog;
+        let core = Arc::clone(&self.core);
+        // If the call is cancelled, the last handle and the exit must still wait for the release (P12).
+        let exit_waits = Vec::from_iter(self.claims().map(|claim| core.exit_wait.add(claim)));
+        let pending = (core.releases.enter(), exit_waits);
+        let (sender, receiver) = oneshot::channel();
+        Arc::clone(&core).spawn_boxed(async move {
+            // Many concurrent calls must not delay the watchdog's renewals (D4).
+            let in_flight = &core.release_queue.in_flight;
+            let permit = in_flight.wait_for_capacity(1).await;
+            let outcome = in_flight
+                .hold_while_responsive(permit, self.complete(&lease, None))
+                .await;
+            if outcome.is_ok() {
+                in_flight.record_reply();
+            }
+            drop(pending);
+            let _ = sender.send(outcome);
+        });
+        receiver
+    }
+
+    async fn complete(mut self, lease: &Lease, unlock: Option<Unlock>) -> Result<(), Error> {
         if let Err(fault) = self.send(|| ()).await {
             let ttl = self.pending[0].claim.ttl;
             let retry = RetryBudget::for_caller(ttl.min(self.core.settings.command_timeout));
