@@ -9,8 +9,17 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::exit::{in_command_line_terms, print_diagnostic};
 
-/// The warnings that mean mutual exclusion is at risk. They are shown even without `--verbose`.
-const EXCLUSION_WARNINGS: [&str; 2] = ["eviction_possible", "cannot_wait_for_replicas"];
+/// The warnings that put mutual exclusion or the order of fencing tokens at risk. They are shown even
+/// without `--verbose`.
+const EXCLUSION_WARNINGS: [&str; 7] = [
+    "cannot_check_server",
+    "cannot_wait_for_replicas",
+    "clocks_differ",
+    "different_masters",
+    "eviction_possible",
+    "no_replica",
+    "stale_master_named",
+];
 
 /// Which warnings to show.
 #[derive(Clone, Copy, PartialEq, Eq)]

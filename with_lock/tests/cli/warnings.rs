@@ -14,6 +14,33 @@ fn a_server_that_evicts_is_always_warned_about() {
 }
 
 #[test]
+fn a_clock_that_differs_is_always_warned_about() {
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    let ahead = "local now = redis.call('TIME'); return {tostring(now[1] + 300), now[2]}";
+    link.replace("TIME", &["EVAL", ahead, "0"]);
+    let end = run(&server, &format!("--url {} job", link.url()), "true");
+    check(
+        &end,
+        0,
+        "warning: the clocks of this machine and redis differ",
+    );
+}
+
+#[test]
+fn an_address_with_two_masters_is_always_warned_about() {
+    let servers = Servers::start(2);
+    let link = Proxy::in_front_of(servers.0[0].port);
+    link.balance(servers.0.iter().map(|server| server.port));
+    // Exiting does not wait for the comparison, so a run can end before the warning.
+    testkit::eventually_blocking("a run shows the warning", || {
+        let line = format!("--url {} {}", link.url(), testkit::unique_key());
+        let end = run(&servers.0[0], &line, "sleep 0.5");
+        end.stderr.contains("seem to reach different masters")
+    });
+}
+
+#[test]
 fn a_server_that_evicts_held_locks_only_refuses_runs() {
     let server = Server::with(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-ttl"]);
     let refused = run(&server, "job", "echo ran");
