@@ -3,6 +3,8 @@
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const QUOTES: [char; 7] = ['"', '\'', '`', '“', '”', '‘', '’'];
+/// The characters that usually separate the parts of a key.
+const SEPARATORS: [char; 6] = [':', '/', '.', '-', '_', '='];
 
 /// Describes stray characters in a password or URL, without revealing any of its text.
 pub(crate) fn describe_flaw(text: &str) -> Option<&'static str> {
@@ -27,8 +29,27 @@ pub(crate) fn describe_key_flaw(key: &str) -> Option<&'static str> {
         Some("has whitespace around it")
     } else {
         // An env file does not put a line feed in the middle of a value.
-        describe_flaw(&key.replace('\n', ""))
+        let flaw = describe_flaw(&key.replace('\n', ""));
+        flaw.or(has_quoted_part(key).then_some("has quotes around a part of it"))
     }
+}
+
+/// Returns whether `key` looks like `lock:$JOB` or `lock:{$JOB}` with quotes left in `JOB`. An
+/// apostrophe does not, and neither does JSON.
+fn has_quoted_part(key: &str) -> bool {
+    key.match_indices(QUOTES).any(|(at, quote)| {
+        let closing = match quote {
+            "“" => "”",
+            "‘" => "’",
+            straight => straight,
+        };
+        let (before, rest) = (&key[..at], &key[at + quote.len()..]);
+        rest.split_once(closing).is_some_and(|(_, after)| {
+            let starts_part = before.is_empty() || before.ends_with(SEPARATORS);
+            let ends_part = after.is_empty() || after.starts_with(SEPARATORS);
+            (starts_part && ends_part) || (before.ends_with('{') && after.starts_with('}'))
+        })
+    })
 }
 
 /// Returns whether `key` contains a control character or a byte order mark.

@@ -378,6 +378,11 @@ fn p1_a_run_refuses_a_key_that_an_env_file_has_damaged() {
         ("\u{feff}job", "has a byte order mark"),
         ("\"job\"", "has quotes around it"),
         ("'job'", "has quotes around it"),
+        ("lock:\"job\"", "has quotes around a part"),
+        ("lock:'a:b':42", "has quotes around a part"),
+        ("\"o'brien\".lock", "has quotes around a part"),
+        ("lock-“job”", "has quotes around a part"),
+        ("lock:{\"job\"}", "has quotes around a part"),
         (" job", "has whitespace around it"),
         ("job\t", "has whitespace around it"),
         ("job\n", "has whitespace around it"),
@@ -393,7 +398,12 @@ fn p1_a_run_refuses_a_key_that_an_env_file_has_damaged() {
             assert_eq!(end.code, Some(0), "{end:?}");
         }
     }
-    for key in ["nightly job", "o'brien", "say \"when\""] {
+    for key in [
+        "nightly job",
+        "o'brien",
+        "say \"when\"",
+        r#"lock:{"a":"b","c":1}"#,
+    ] {
         let end = end_of(with_lock(&server, "-n").args([key, "--", "true"]));
         assert_eq!(end.code, Some(0), "{end:?}");
     }
