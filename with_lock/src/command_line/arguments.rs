@@ -291,10 +291,9 @@ pub(crate) fn subcommands() -> Vec<Command> {
 impl Task {
     /// Parses a command line, including the program name.
     ///
-    /// A lock may have the same name as a subcommand. `status` and `release` are only subcommands
-    /// if they come first and the line has no `--`, so `with_lock status -- COMMAND` runs a command
-    /// under a lock named `status`, unless that is ambiguous. The same rule applies to `list`, which
-    /// is also treated as a key in `with_lock list -c LINE`.
+    /// `status`, `list` and `release` are only subcommands if they come first and the line has no
+    /// `--`. Otherwise they are parsed as a key, as is `list` in `with_lock list -c LINE`, and
+    /// [`Run::check_key`] decides whether the command may run.
     pub(crate) fn parse(mut words: Vec<OsString>) -> Result<Self, Failure> {
         let runs = words.iter().any(|word| word == "--");
         let given = words.clone();
@@ -381,19 +380,17 @@ impl Run {
 
     /// Refuses a key that is probably a mistake. `words` is the whole command line.
     fn check_key(&self, words: &[OsString]) -> Result<(), Failure> {
-        // `status -- "$KEY"` is how other programs are given an arbitrary name. Never run it.
+        // `status -- "$KEY"` is how other programs are given an arbitrary name, and the prefix in
+        // `list "$PREFIX"` may start with `-c`. Never run what follows these words.
         if let Some(word @ ("status" | "list")) = self.key.word()
             && let Some(form) = usage::safe_form(word)
-            && let Some(dashes) = words.iter().position(|word| word == "--")
-            && let others = words
-                .iter()
-                .take(dashes)
-                .chain(words.iter().skip(dashes + 2))
-            && Status::try_parse_from(others).is_ok()
+            && words
+                .split_last()
+                .is_some_and(|(_, rest)| rest.contains(&word.into()))
         {
             let message = format!(
-                "do not use -- with a subcommand: write {form}. To run a command under a lock \
-                 named {word:?}, write --key={word}"
+                "do not use -- or -c with a subcommand: write {form}. To run a command under a \
+                 lock named {word:?}, write --key={word}"
             );
             return Err(Failure::new(USAGE, message));
         }
@@ -438,8 +435,6 @@ mod tests {
     fn a_key_may_have_the_name_of_a_subcommand() {
         for (line, key) in [
             ("with_lock --key=status -- true", "status"),
-            ("with_lock -n status -- true", "status"),
-            ("with_lock status -- echo up", "status"),
             ("with_lock release -- true", "release"),
             ("with_lock -c true status", "status"),
             ("with_lock invoice:42 -- status", "invoice:42"),

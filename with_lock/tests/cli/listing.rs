@@ -61,12 +61,8 @@ fn the_list_has_a_row_for_each_holder() {
 fn a_lock_may_still_be_named_list() {
     let server = Server::start();
     for line in [
-        "list -- sh -c LINE",
-        "list -c LINE",
-        "list -cLINE",
-        "list -nc LINE",
-        "list --command LINE",
-        "list --ttl 5 --command=LINE",
+        "--key=list -- sh -c LINE",
+        "--key list -c LINE",
         "-c LINE list",
     ] {
         let line = line.replace("LINE", "'echo $REDLEASE_KEY'");

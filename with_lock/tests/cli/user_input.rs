@@ -73,18 +73,14 @@ fn a_password_file_may_have_a_byte_order_mark() {
 }
 
 #[test]
-fn a_key_that_is_named_like_a_subcommand_runs_its_command_with_a_warning() {
+fn a_key_that_is_named_release_runs_its_command_with_a_warning() {
     let server = Server::start();
-    for (name, form) in [
-        ("status", "--key="),
-        ("list", "--prefix="),
-        ("release", "--key="),
-    ] {
-        for line in [name.to_owned(), format!("-u {} {name}", server.url())] {
-            let end = end_of(with_lock(&server, &line).args(["--", "echo", "ran"]));
-            check(&end, 0, form);
-            assert_eq!(end.stdout, "ran\n");
-        }
+    for line in ["release", "-n release"] {
+        let end = end_of(with_lock(&server, line).args(["--", "echo", "ran"]));
+        check(&end, 0, "--key=");
+        assert_eq!(end.stdout, "ran\n");
+    }
+    for name in ["status", "list", "release"] {
         let meant = end_of(&mut with_lock(&server, &format!("--key={name} -- true")));
         assert_eq!((meant.code, &*meant.stderr), (Some(0), ""));
     }
@@ -357,11 +353,16 @@ fn a_key_after_dashes_is_never_executed_by_status_or_list() {
         "status -v -- KEY",
         "-v status -- KEY",
         "status -- KEY --json",
+        "list -- KEY --json",
+        "status -- KEY --unknown argument",
+        "-n status -- KEY",
+        "list -cKEY",
+        "-v status -c KEY",
     ] {
         let line = line.replace("KEY", script.to_str().unwrap());
         let end = end_of(&mut with_lock(&server, &line));
         assert_eq!(end.stdout, "", "{line}");
-        check(&end, 64, "do not use -- with a subcommand");
+        check(&end, 64, "do not use -- or -c with a subcommand");
     }
     for key in ["release", "--key=status"] {
         let end = end_of(with_lock(&server, key).arg("--").arg(&script));
