@@ -11,6 +11,7 @@ use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use crate::command_line::arguments::Run;
+use crate::command_line::redirection;
 use crate::connecting::redis_options::Client;
 use crate::exit::{
     Failure, INTERNAL, LOST, NOT_ACQUIRED, NOT_FOUND, USAGE, join_sentences, print_diagnostic,
@@ -70,6 +71,9 @@ impl Run {
         // Our parent may have blocked signals. We would then miss `SIGCHLD` and the signals that we
         // should forward.
         signals::unblock_all().map_err(cannot_catch)?;
+        if let Some(line) = &self.line {
+            redirection::check(line)?;
+        }
         let guard = tokio::select! {
             guard = self.acquire(&client) => guard?,
             signal = signals.next() => return Ok(Exit::Signal(signal.as_raw())),

@@ -4,7 +4,7 @@ use std::fs;
 
 use testkit::{Server, Servers};
 
-use crate::common::{End, ask, end_of, keys_left, run, with_lock, write_script};
+use crate::common::{End, ask, end_of, keys_left, run, shell, with_lock, write_script};
 use crate::failures::check;
 
 fn server_with_password() -> Server {
@@ -407,5 +407,42 @@ fn p1_a_run_refuses_a_key_that_an_env_file_has_damaged() {
     ] {
         let end = end_of(with_lock(&server, "-n").args([key, "--", "true"]));
         assert_eq!(end.code, Some(0), "{end:?}");
+    }
+}
+
+#[test]
+fn p1_a_redirection_of_bash_never_runs_the_job_in_the_background() {
+    let server = Server::start();
+    let is_bash_like = end_of(&mut shell(&server, "echo a &>/dev/null"))
+        .stdout
+        .is_empty();
+    let end_with = |line| {
+        let mut command = with_lock(&server, "job -c");
+        end_of(command.arg(line).current_dir(server.folder()))
+    };
+    for line in [
+        "echo ran &>log",
+        "echo ran&>>log; true",
+        "echo \\' &>log",
+        "# it's nightly\necho ran &>log",
+        "echo \"$(echo ran &>log)\"",
+    ] {
+        let end = end_with(line);
+        if is_bash_like {
+            assert_eq!(end.code, Some(0), "{end:?}");
+        } else {
+            assert_eq!(end.stdout, "", "{line}");
+            check(&end, 64, ">FILE 2>&1");
+        }
+    }
+    for line in [
+        "echo ran >log 2>&1 &",
+        "echo '&>' \"&>\" \\&>log # &>",
+        "echo \"$(echo \"a&>b\")\"",
+        "cat <<END\njob &>log\nEND",
+        "true &&>log",
+    ] {
+        let end = end_with(line);
+        assert_eq!((end.code, &*end.stderr), (Some(0), ""), "{line}");
     }
 }
