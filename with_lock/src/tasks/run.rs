@@ -280,7 +280,12 @@ impl Run {
         signals: &mut Signals,
     ) -> Exit {
         let mut supervisor = Supervisor::new(&mut job, &guard, signals, self.lease());
-        let interruption = match supervisor.wait(self.max_hold).await {
+        let ended = tokio::select! {
+            biased;
+            ended = supervisor.wait(self.max_hold) => ended,
+            never = self.lease().back_up_renewals(&guard) => match never {},
+        };
+        let interruption = match ended {
             Ok(status) => {
                 job.kill_watcher();
                 if !self.release(guard, acquired).await {

@@ -1,9 +1,10 @@
 //! Losing the lock while the command is running.
 
+use std::thread;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use testkit::{Mode, Proxy, Server, eventually_blocking};
+use testkit::{Mode, Proxy, Server, eventually_blocking, unique_key};
 
 use crate::common::{Running, ask, keys_left, lives, run, with_lock};
 
@@ -47,6 +48,23 @@ fn p13_a_command_keeps_its_lock_while_redis_is_slow() {
     link.pass();
     let end = running.end();
     assert_eq!(end.code, Some(0), "{end:?}");
+}
+
+#[test]
+fn p13_with_a_short_ttl_a_command_survives_connections_that_go_silent() {
+    let server = Server::start();
+    // On a busy machine, the renewal can come too late, which shows nothing.
+    eventually_blocking("a command outlives its connections", || {
+        let link = Proxy::in_front_of(server.port);
+        let mut command = with_lock(&server, &format!("--ttl 2 {} -c", unique_key()));
+        command.arg("echo in; sleep 3").env("REDIS_URL", link.url());
+        let mut running = Running::start(&mut command);
+        running.line();
+        eventually_blocking("the watchdog has connected", || link.accepted() >= 2);
+        thread::sleep(Duration::from_millis(200));
+        link.blackhole_connections();
+        running.end().code == Some(0)
+    });
 }
 
 #[test]
