@@ -20,7 +20,7 @@ use crate::supervision::lease::Lease;
 use crate::supervision::resumption::Resumption;
 use crate::supervision::watcher::POLL_INTERVAL;
 use crate::system::processes::Group;
-use crate::system::signals::{STOPPING, Signals};
+use crate::system::signals::{STOPPING, Signals, is_termination_request};
 
 /// How long to wait for tokio to deliver signals that the process has already received.
 const SIGNAL_DELIVERY: Duration = Duration::from_millis(1);
@@ -142,6 +142,10 @@ impl<'a> Supervisor<'a> {
                 change = self.job.changed() => self.handle_change(change),
             }
         }
+    }
+
+    pub(crate) fn is_signalled(&self) -> bool {
+        self.is_signalled
     }
 
     /// If the lease has little more than `reserve` left, makes sure that we can signal the job
@@ -307,9 +311,8 @@ impl<'a> Supervisor<'a> {
             return;
         }
         self.job.processes.forward_signal(signal, self.keep_alive());
-        // These three signals are not requests to terminate. If one of them kills the command
-        // anyway, `final_status` sees that in the exit status.
-        if !matches!(signal, Signal::WINCH | Signal::USR1 | Signal::USR2) {
+        // If another signal kills the command anyway, `final_status` sees that in the exit status.
+        if is_termination_request(signal) {
             self.is_signalled = true;
             // A suspended process cannot handle the signal until it is resumed.
             self.resume();

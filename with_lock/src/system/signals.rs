@@ -55,6 +55,15 @@ pub(crate) fn was_sigpipe_ignored() -> bool {
     WAS_SIGPIPE_IGNORED.load(Ordering::Relaxed)
 }
 
+/// Returns whether one of the signals that we catch asks the job to terminate.
+pub(crate) fn is_termination_request(signal: Signal) -> bool {
+    !STOPPING.contains(&signal)
+        && !matches!(
+            signal,
+            Signal::CONT | Signal::WINCH | Signal::USR1 | Signal::USR2
+        )
+}
+
 /// The signals that this process catches, each with its stream of notifications.
 pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
@@ -90,6 +99,11 @@ impl Signals {
     /// Waits for the signal `wanted`, leaving any others pending. Cancel safe.
     pub(crate) async fn wait_for(&mut self, wanted: Signal) {
         self.next_matching(|signal| signal == wanted).await;
+    }
+
+    /// Waits for a [request to terminate](is_termination_request). Cancel safe.
+    pub(crate) async fn termination_request(&mut self) {
+        self.next_matching(is_termination_request).await;
     }
 
     async fn next_matching(&mut self, is_wanted: impl Fn(Signal) -> bool + Send + Sync) -> Signal {

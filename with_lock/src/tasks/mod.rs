@@ -3,5 +3,6 @@
 pub(crate) mod nested;
 pub(crate) mod operator;
 mod queries;
+mod release;
 pub(crate) mod run;
 mod survey;

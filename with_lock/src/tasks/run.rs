@@ -4,11 +4,11 @@ use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::pin::pin;
 use std::process::ExitStatus;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use rustix::process::Signal;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::command_line::arguments::Run;
 use crate::command_line::redirection;
@@ -27,6 +27,7 @@ use crate::supervision::watcher::Watcher;
 use crate::system::children::Children;
 use crate::system::processes::Group;
 use crate::system::signals::{self, STOPPING, Signals};
+use crate::tasks::release::Release;
 use crate::tasks::{nested, queries};
 
 /// The timeout for looking up the holders after we failed to acquire the lock.
@@ -59,6 +60,13 @@ impl From<ExitStatus> for Exit {
     }
 }
 
+/// How the job ended.
+enum Ending {
+    Exited(ExitStatus),
+    /// We ended it, and it was either "terminated" or "killed".
+    Stopped(Interruption, &'static str),
+}
+
 impl Run {
     pub(crate) async fn run(&self) -> Result<Exit, Failure> {
         // Do this before installing signal handlers. It reads files, which can block, and Ctrl-C
@@ -82,7 +90,7 @@ impl Run {
         let Some(guard) = guard else {
             return Ok(Exit::Code(self.not_acquired()));
         };
-        let acquired = Instant::now();
+        let hold_end = Instant::now() + self.hold_at_least.unwrap_or_default();
         // A lock that was granted to a waiter starts with a lease of at most 3 s.
         let lease = self.lease();
         if !lease.grace.is_zero()
@@ -93,15 +101,20 @@ impl Run {
             return Err(client.explain(error));
         }
         match self.start(&guard, &mut signals, children).await {
-            Ok(job) => Ok(self.supervise(job, guard, acquired, &mut signals).await),
+            Ok(job) => Ok(self
+                .supervise(&client, job, guard, hold_end, &mut signals)
+                .await),
             Err(error) => {
                 if let Err(lost) = guard.ensure_held() {
                     let cause = with_causes(&lost.into());
                     let message = join_sentences(&cause, "the command was not started");
                     return Err(Failure::new(LOST, message));
                 }
-                self.release(guard, acquired).await;
-                Err(Failure::to_start(&self.words()[0], &error))
+                let release = Release::attempt(self.lock(&client.locker), guard, hold_end).await;
+                let failure = Failure::to_start(&self.words()[0], &error);
+                print_diagnostic(failure.message);
+                self.finish_release(release, Some(&mut signals)).await;
+                Ok(Exit::Code(failure.status))
             }
         }
     }
@@ -110,7 +123,7 @@ impl Run {
         self.conflict_exit_code.unwrap_or(NOT_ACQUIRED)
     }
 
-    fn lease(&self) -> Lease {
+    pub(super) fn lease(&self) -> Lease {
         let restart_grace = self.restart_grace.or_else(|| self.redis.restart_grace());
         Lease::new(self.ttl, self.grace, restart_grace)
     }
@@ -274,60 +287,65 @@ impl Run {
     /// Waits for the job to finish, terminating it if necessary, and then releases the lock.
     async fn supervise(
         &self,
+        client: &Client,
         mut job: Job,
         guard: LockGuard,
-        acquired: Instant,
+        hold_end: Instant,
         signals: &mut Signals,
     ) -> Exit {
         let mut supervisor = Supervisor::new(&mut job, &guard, signals, self.lease());
-        let ended = tokio::select! {
+        let ending = async {
+            match supervisor.wait(self.max_hold).await {
+                Ok(status) => Ending::Exited(status),
+                Err(why) => Ending::Stopped(why, supervisor.stop(self.grace).await),
+            }
+        };
+        let ending = tokio::select! {
             biased;
-            ended = supervisor.wait(self.max_hold) => ended,
+            ending = ending => ending,
             never = self.lease().back_up_renewals(&guard) => match never {},
         };
-        let interruption = match ended {
-            Ok(status) => {
-                job.kill_watcher();
-                if !self.release(guard, acquired).await {
-                    return Exit::Code(LOST);
-                }
+        // After a request to terminate, as from `systemctl stop`, do not sit out an outage.
+        let signals = (!supervisor.is_signalled()).then_some(signals);
+        job.kill_watcher();
+        // Print nothing before this, because writing to stderr can block if the pipe is full.
+        let release = Release::attempt(self.lock(&client.locker), guard, hold_end).await;
+        let exit = self.report_ending(ending, release.loss());
+        self.finish_release(release, signals).await;
+        exit
+    }
+
+    /// Reports an abnormal end of the job, and chooses the exit status.
+    fn report_ending(&self, ending: Ending, loss: Option<&Error>) -> Exit {
+        let about_lock = |problem: &str| format!("lock {:?}: {problem}", self.key);
+        let is_about_lease = matches!(
+            ending,
+            Ending::Stopped(Interruption::Lost | Interruption::NotRenewed, _)
+        );
+        if loss.is_some() && !is_about_lease {
+            print_diagnostic(about_lock("the lease was lost before the command finished"));
+        }
+        let (why, how) = match ending {
+            Ending::Exited(_) if loss.is_some() => return Exit::Code(LOST),
+            Ending::Exited(status) => {
                 self.explain_shell_failure(status);
                 return status.into();
             }
-            Err(interruption) => interruption,
+            Ending::Stopped(why, how) => (why, how),
         };
-        // Terminate the job before printing the reason, because writing to stderr can block if the
-        // pipe is full.
-        let outcome = format!("the command was {}", supervisor.stop(self.grace).await);
-        job.kill_watcher();
-        let (status, cause) = match interruption {
+        let (status, cause) = match why {
             Interruption::Lost | Interruption::NotRenewed => {
-                print_diagnostic(join_sentences(&self.explain_loss(guard).await, &outcome));
-                return Exit::Code(LOST);
+                let not_renewed = || about_lock("the lease was not renewed in time");
+                (LOST, loss.map_or_else(not_renewed, with_causes))
             }
-            Interruption::MaxHold(limit) => (
-                LOST,
-                format!("the --max-hold limit of {limit:?} was reached"),
-            ),
-            Interruption::WatcherDied => (INTERNAL, "the watcher process died".to_owned()),
+            Interruption::MaxHold(limit) => {
+                let problem = format!("the --max-hold limit of {limit:?} was reached");
+                (LOST, about_lock(&problem))
+            }
+            Interruption::WatcherDied => (INTERNAL, about_lock("the watcher process died")),
         };
-        self.release(guard, acquired).await;
-        let cause = format!("lock {:?}: {cause}", self.key);
-        print_diagnostic(join_sentences(&cause, &outcome));
+        print_diagnostic(join_sentences(&cause, &format!("the command was {how}")));
         Exit::Code(status)
-    }
-
-    /// Says why the job could not keep the lock, and releases it if it is still ours.
-    async fn explain_loss(&self, guard: LockGuard) -> String {
-        if let Err(lost) = guard.ensure_held() {
-            return with_causes(&lost.into());
-        }
-        let problem = "the lease was not renewed in time";
-        // Whatever kept the renewals from working is likely to fail the release too.
-        match guard.unlock().await {
-            Ok(()) => format!("lock {:?}: {problem}", self.key),
-            Err(error) => join_sentences(&with_causes(&error), problem),
-        }
     }
 
     /// Explains exit status 127 after `-c ./script`. The shell prints "not found" even if the
@@ -342,39 +360,7 @@ impl Run {
         }
     }
 
-    /// Releases the lock. Returns `false` if it turns out that the lock had already been lost.
-    async fn release(&self, guard: LockGuard, acquired: Instant) -> bool {
-        match guard.unlock().await {
-            Err(Error::Lost(_)) => {
-                print_diagnostic(format_args!(
-                    "lock {:?}: the lease was lost before the command finished",
-                    self.key
-                ));
-                false
-            }
-            Ok(()) => {
-                let min_hold = self.hold_at_least.unwrap_or_default();
-                self.log_verbose(|| match min_hold.saturating_sub(acquired.elapsed()) {
-                    Duration::ZERO => format!("lock {:?}: released", self.key),
-                    left => format!(
-                        "lock {:?}: released, but --hold-at-least keeps it taken for another {}",
-                        self.key,
-                        report::rounded(left)
-                    ),
-                });
-                true
-            }
-            Err(error) => {
-                let min_hold = self.hold_at_least.unwrap_or_default();
-                let expiry = self.lease().length().max(min_hold);
-                let outcome = format!("the lock may still be held, but expires within {expiry:?}");
-                print_diagnostic(join_sentences(&with_causes(&error), &outcome));
-                true
-            }
-        }
-    }
-
-    fn log_verbose(&self, message: impl FnOnce() -> String) {
+    pub(super) fn log_verbose(&self, message: impl FnOnce() -> String) {
         if self.verbose {
             print_diagnostic(message());
         }

@@ -16,6 +16,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use testkit::{DEADLINE, Server, eventually_blocking};
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_with_lock");
+/// The options for a mutex, a writer and a permit, each of which excludes a second run.
+pub(crate) const KINDS: [&str; 3] = ["", "--exclusive", "--permits 1"];
 
 /// Returns a command that runs `with_lock` against `server` with the arguments in `line`. It never
 /// runs in a terminal's foreground, even if the tests do.
@@ -165,6 +167,11 @@ impl Running {
     pub(crate) fn line(&mut self) -> String {
         let line = self.stdout.next().unwrap_or_default();
         line.trim_end().to_owned()
+    }
+
+    /// Waits for the next line on stderr, which [`Self::end`] then no longer returns.
+    pub(crate) fn diagnostic(&mut self) -> String {
+        self.stderr.next().unwrap_or_default()
     }
 
     /// Writes to the command's stdin.

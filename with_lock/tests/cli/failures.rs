@@ -194,16 +194,3 @@ fn a_usage_error_is_a_single_line() {
     let mut nowhere = with_lock(&server, "job -- true");
     check(&end_of(nowhere.env_remove("REDIS_URL")), 64, "REDIS_URL");
 }
-
-#[test]
-fn an_outage_during_the_release_preserves_the_exit_status() {
-    let mut server = Server::start();
-    let mut command = with_lock(&server, "job -- sh -c");
-    command
-        .arg("echo in; read line; exit 3")
-        .stdin(std::process::Stdio::piped());
-    let mut running = Running::start(&mut command);
-    assert_eq!(running.line(), "in");
-    server.kill();
-    check(&running.end(), 3, "expires within 15s");
-}

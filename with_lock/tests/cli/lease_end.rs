@@ -187,13 +187,16 @@ fn p15_after_an_empty_restart_a_job_is_gone_before_a_short_restart_grace_ends() 
 
 #[test]
 fn p1_a_job_that_is_cut_off_cleans_up_while_it_has_the_lock() {
-    let scene = Scene::start("--ttl 3s --grace 1h", TIDY);
+    let mut scene = Scene::start("--ttl 3s --grace 1h", TIDY);
     scene.link.hold();
     eventually_blocking("the job has cleaned up", || scene.count("tidy") >= 40);
     assert!(scene.server.exists("job"));
-    let stderr = scene.assert_lost();
-    assert!(stderr.contains("not renewed in time"), "{stderr}");
-    assert!(stderr.contains("is unavailable"), "{stderr}");
+    for words in ["not renewed in time", "is unavailable"] {
+        let line = scene.running.diagnostic();
+        assert!(line.contains(words), "{line}");
+    }
+    scene.link.pass();
+    assert!(scene.assert_lost().contains("released"));
 }
 
 #[test]

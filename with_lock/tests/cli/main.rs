@@ -9,6 +9,7 @@ mod docs_page;
 mod failovers;
 mod failures;
 mod hidepid;
+mod late_release;
 mod lease_end;
 mod listing;
 mod loss;

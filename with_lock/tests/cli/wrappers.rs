@@ -205,6 +205,11 @@ fn renew_late(wrapper: &str) {
 fn lose_in_an_outage(wrapper: &str) {
     let scene = Scene::start("--ttl 4s --grace 1h", wrapper);
     scene.link.hold();
+    eventually_blocking("the worker has cleaned up", || {
+        scene.read("log").contains("tidied")
+    });
+    // with_lock keeps trying to release the lock.
+    scene.link.pass();
     assert_cleans_up(scene, wrapper);
 }
 

@@ -1,0 +1,153 @@
+//! Releases the lock of a run, and outlasts an outage if necessary.
+//!
+//! Only the release stores `--hold-at-least`, and without it the lock stays taken for the rest of a
+//! lease that includes `--grace`. The library retries a failed release in the background, so the
+//! process only has to stay until it has arrived.
+
+use std::time::Duration;
+
+use redlease::{Error, Lock, LockGuard};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::command_line::arguments::Run;
+use crate::exit::{join_sentences, print_diagnostic, with_causes};
+use crate::output::report;
+use crate::system::signals::Signals;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How far a key's TTL may be from the rest of the hold, because of the time that requests take.
+const TOLERANCE: Duration = Duration::from_secs(1);
+
+const HOLD_AT_RISK: &str =
+    "another run may get the lock before --hold-at-least has elapsed, and repeat the job";
+
+/// A release that has been attempted, but not reported yet.
+#[must_use]
+pub(crate) struct Release {
+    lock: Lock,
+    /// The value that identifies this holder in Redis.
+    value: String,
+    lease_end: Instant,
+    /// When `--hold-at-least` elapses.
+    hold_end: Instant,
+    outcome: Result<(), Error>,
+}
+
+/// What became of a release that failed at first.
+enum LateOutcome {
+    Arrived,
+    /// The key is gone, although it should have stayed for the rest of the hold.
+    HoldLost,
+    Unknown,
+}
+
+impl Release {
+    pub(crate) async fn attempt(lock: Lock, guard: LockGuard, hold_end: Instant) -> Self {
+        Self {
+            lock,
+            value: guard.value().to_owned(),
+            lease_end: Instant::now() + guard.remaining(),
+            hold_end,
+            outcome: guard.unlock().await,
+        }
+    }
+
+    /// Returns the error if the lock had already been lost.
+    pub(crate) fn loss(&self) -> Option<&Error> {
+        let error = self.outcome.as_ref().err();
+        error.filter(|error| matches!(error, Error::Lost(_)))
+    }
+
+    fn hold_left(&self) -> Duration {
+        self.hold_end - Instant::now()
+    }
+
+    fn lease_left(&self) -> Duration {
+        self.lease_end - Instant::now()
+    }
+
+    /// Waits until Redis shows that the release has arrived.
+    ///
+    /// `Locker::close` would keep waiting for a minority of a quorum that is down, and does not tell
+    /// whether the key was still there to store the hold.
+    async fn arrival(&self) -> LateOutcome {
+        loop {
+            match self.lock.holders().await {
+                Ok(found) => {
+                    let mut holders = found.holders.iter();
+                    match holders.find(|holder| holder.value == self.value.as_bytes()) {
+                        None if self.hold_left() > TOLERANCE => return LateOutcome::HoldLost,
+                        Some(ours) if !ours.ttl.is_some_and(|ttl| self.is_hold(ttl)) => {}
+                        _ => return LateOutcome::Arrived,
+                    }
+                }
+                Err(Error::Unavailable { .. }) => {}
+                Err(_) => return LateOutcome::Unknown,
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether `ttl` is the rest of the hold, rather than the rest of the lease.
+    fn is_hold(&self, ttl: Duration) -> bool {
+        if self.hold_end > self.lease_end {
+            ttl + TOLERANCE >= self.hold_left()
+        } else {
+            ttl <= self.hold_left() + TOLERANCE
+        }
+    }
+}
+
+impl Run {
+    /// Reports the outcome of `release`, except for a loss. If Redis is unavailable, this waits for it
+    /// until the lease ends or one of `signals` asks us to terminate. `None` means that one already has.
+    pub(crate) async fn finish_release(&self, release: Release, signals: Option<&mut Signals>) {
+        let error = match &release.outcome {
+            Ok(()) => return self.log_verbose(|| self.describe_release(&release)),
+            Err(Error::Lost(_)) => return,
+            Err(error) => error,
+        };
+        let cause = with_causes(error);
+        let may_arrive =
+            matches!(error, Error::Unavailable { .. }) && !release.lease_left().is_zero();
+        let Some(signals) = signals.filter(|_| may_arrive) else {
+            return print_diagnostic(self.describe_failure(&cause, &release));
+        };
+        let limit = report::rounded(release.lease_left());
+        let notice = format!("retrying the release for up to {limit}");
+        print_diagnostic(join_sentences(&cause, &notice));
+        let outcome = tokio::select! {
+            outcome = release.arrival() => outcome,
+            () = sleep_until(release.lease_end) => LateOutcome::Unknown,
+            () = signals.termination_request() => LateOutcome::Unknown,
+        };
+        let about_lock = |problem| format!("lock {:?}: {problem}", self.key);
+        print_diagnostic(match outcome {
+            LateOutcome::Arrived => self.describe_release(&release),
+            LateOutcome::HoldLost => join_sentences(&about_lock("the key is gone"), HOLD_AT_RISK),
+            LateOutcome::Unknown => {
+                self.describe_failure(&about_lock("the release was not confirmed"), &release)
+            }
+        });
+    }
+
+    fn describe_release(&self, release: &Release) -> String {
+        match release.hold_left() {
+            Duration::ZERO => format!("lock {:?}: released", self.key),
+            left => format!(
+                "lock {:?}: released, but --hold-at-least keeps it taken for another {}",
+                self.key,
+                report::rounded(left)
+            ),
+        }
+    }
+
+    fn describe_failure(&self, cause: &str, release: &Release) -> String {
+        if release.hold_left() > release.lease_left() {
+            return join_sentences(cause, HOLD_AT_RISK);
+        }
+        let expiry = self.lease().length();
+        let outcome = format!("the lock may still be held, but expires within {expiry:?}");
+        join_sentences(cause, &outcome)
+    }
+}
