@@ -63,8 +63,10 @@ fn parse_master(text: &str) -> Result<String, &'static str> {
 /// A locker, together with the context needed to explain its errors.
 pub(crate) struct Client {
     pub(crate) locker: Locker,
-    /// The URL and connection settings of each server in a quorum. Empty for other deployments.
-    quorum: Vec<(String, Builder)>,
+    /// The locker's settings, including its credentials and certificates.
+    builder: Builder,
+    /// The URL of each server in a quorum. Empty for other deployments.
+    quorum: Vec<String>,
     /// A likely mistake in the credentials, which is shown if Redis rejects them. We still try them
     /// first, because a valid password can contain any character.
     hint: Option<String>,
@@ -76,7 +78,7 @@ impl Client {
     pub(crate) fn quorum_members(&self) -> Result<Vec<Locker>, Error> {
         let members = self.quorum.iter();
         members
-            .map(|(url, builder)| builder.clone().connect_lazily(url))
+            .map(|url| self.builder.clone().connect_lazily(url))
             .collect()
     }
 
@@ -122,25 +124,26 @@ impl RedisOptions {
             (None, None) => credentials::resolve(&urls, is_argument)?,
         };
         let builder = self.with_certificates(with_credentials(builder, login.credentials))?;
-        let members = match &deployment {
+        let quorum = match &deployment {
             Some(url) => url.quorum_members(),
             None if self.quorum => urls.clone(),
             None => Vec::new(),
         };
-        let members = members.into_iter();
-        let quorum = members.map(|url| (url, builder.clone())).collect();
-        let locker = match deployment {
-            Some(_) => builder.connect_lazily(&urls[0]).map_err(Failure::from),
-            None => self.locker_by_options(builder, &urls),
-        };
-        match locker {
+        match self.locker(builder.clone(), &urls) {
             Ok(locker) => Ok(Client {
                 locker,
+                builder,
                 quorum,
                 hint: login.hint,
             }),
             Err(failure) => Err(failure.with_hint(self.url_hint(&urls))),
         }
+    }
+
+    /// Creates a second locker like the one in `client`, which does not wait for a new server.
+    pub(crate) fn locker_without_grace(&self, client: &Client) -> Result<Locker, Failure> {
+        let builder = client.builder.clone().restart_grace(Duration::ZERO);
+        self.locker(builder, &self.urls()?)
     }
 
     /// Returns the `restart_grace` that the URLs set. The library rejects one that is invalid, or that
@@ -199,8 +202,9 @@ impl RedisOptions {
         })
     }
 
-    fn locker_by_options(&self, builder: Builder, urls: &[String]) -> Result<Locker, Failure> {
+    fn locker(&self, builder: Builder, urls: &[String]) -> Result<Locker, Failure> {
         let locker = match (&self.sentinel, urls) {
+            (_, [url]) if DeploymentUrl::split(url).is_some() => builder.connect_lazily(url),
             (Some(master), _) => builder.sentinel_lazily(urls, master),
             _ if self.cluster => builder.cluster_lazily(urls),
             _ if self.quorum => builder.quorum_lazily(urls),

@@ -1,7 +1,10 @@
-//! A minimal `tracing` subscriber that prints the library's warnings to stderr.
+//! A minimal `tracing` subscriber that prints the library's warnings to stderr, and passes on its
+//! reports of a new server.
 
 use std::fmt::{self, Write};
+use std::sync::LazyLock;
 
+use tokio::sync::watch;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
@@ -21,6 +24,16 @@ const EXCLUSION_WARNINGS: [&str; 7] = [
     "stale_master_named",
 ];
 
+/// The event that the library emits once when it meets a server that has just started.
+const NEW_SERVER: &str = "restart_grace";
+
+static NEW_SERVERS: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
+
+/// Returns a receiver that is notified of each new server from now on.
+pub(crate) fn new_servers() -> watch::Receiver<()> {
+    NEW_SERVERS.subscribe()
+}
+
 /// Which warnings to show.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Warnings {
@@ -39,14 +52,18 @@ impl Subscriber for Warnings {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let is_warning = metadata.is_event() && *metadata.level() <= Level::WARN;
         let is_wanted = *self == Self::All || EXCLUSION_WARNINGS.contains(&metadata.name());
-        metadata.target() == "redlease" && is_warning && is_wanted
+        metadata.target() == "redlease"
+            && ((is_warning && is_wanted) || metadata.name() == NEW_SERVER)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(LevelFilter::WARN)
+        Some(LevelFilter::INFO)
     }
 
     fn event(&self, event: &Event<'_>) {
+        if event.metadata().name() == NEW_SERVER {
+            return NEW_SERVERS.send_replace(());
+        }
         let mut line = Line::default();
         event.record(&mut line);
         let Line { message, fields } = line;

@@ -27,6 +27,7 @@ use crate::supervision::watcher::Watcher;
 use crate::system::children::Children;
 use crate::system::processes::Group;
 use crate::system::signals::{self, STOPPING, Signals};
+use crate::tasks::cover::Cover;
 use crate::tasks::release::Release;
 use crate::tasks::{nested, queries};
 
@@ -91,6 +92,7 @@ impl Run {
             return Ok(Exit::Code(self.not_acquired()));
         };
         let hold_end = Instant::now() + self.hold_at_least.unwrap_or_default();
+        let cover = Cover::new();
         // A lock that was granted to a waiter starts with a lease of at most 3 s.
         let lease = self.lease();
         if !lease.grace.is_zero()
@@ -102,7 +104,7 @@ impl Run {
         }
         match self.start(&guard, &mut signals, children).await {
             Ok(job) => Ok(self
-                .supervise(&client, job, guard, hold_end, &mut signals)
+                .supervise(&client, job, guard, cover, hold_end, &mut signals)
                 .await),
             Err(error) => {
                 if let Err(lost) = guard.ensure_held() {
@@ -123,9 +125,13 @@ impl Run {
         self.conflict_exit_code.unwrap_or(NOT_ACQUIRED)
     }
 
+    /// Returns the `restart_grace` that an option or a URL sets.
+    pub(super) fn restart_grace(&self) -> Option<Duration> {
+        self.restart_grace.or_else(|| self.redis.restart_grace())
+    }
+
     pub(super) fn lease(&self) -> Lease {
-        let restart_grace = self.restart_grace.or_else(|| self.redis.restart_grace());
-        Lease::new(self.ttl, self.grace, restart_grace)
+        Lease::new(self.ttl, self.grace, self.restart_grace())
     }
 
     fn builder(&self) -> Builder {
@@ -143,7 +149,7 @@ impl Run {
         builder
     }
 
-    fn lock(&self, locker: &Locker) -> Lock {
+    pub(super) fn lock(&self, locker: &Locker) -> Lock {
         let key = &*self.key;
         let lock = match self.permits {
             Some(limit) => locker.permit(key, limit),
@@ -290,6 +296,7 @@ impl Run {
         client: &Client,
         mut job: Job,
         guard: LockGuard,
+        mut cover: Cover,
         hold_end: Instant,
         signals: &mut Signals,
     ) -> Exit {
@@ -304,14 +311,17 @@ impl Run {
             biased;
             ending = ending => ending,
             never = self.lease().back_up_renewals(&guard) => match never {},
+            never = cover.keep(self, client, &guard) => match never {},
         };
         // After a request to terminate, as from `systemctl stop`, do not sit out an outage.
         let signals = (!supervisor.is_signalled()).then_some(signals);
         job.kill_watcher();
         // Print nothing before this, because writing to stderr can block if the pipe is full.
         let release = Release::attempt(self.lock(&client.locker), guard, hold_end).await;
+        let second_release = cover.release().await;
         let exit = self.report_ending(ending, release.loss());
-        self.finish_release(release, signals).await;
+        self.finish_release(second_release.unwrap_or(release), signals)
+            .await;
         exit
     }
 

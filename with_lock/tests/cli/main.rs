@@ -17,6 +17,7 @@ mod man_page;
 mod messages;
 mod operators;
 mod quorum_release;
+mod restarts;
 mod running;
 mod signals;
 mod slow_scans;
