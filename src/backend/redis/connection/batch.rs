@@ -22,13 +22,11 @@
 //!   request may have deleted the key.
 //! - **R5** Each caller has its own deadline, and no caller depends on another being polled.
 
-use std::future::{Future, poll_fn};
 use std::iter;
 use std::mem;
 use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -46,6 +44,7 @@ use crate::backend::redis::script::{Argument, Script, Scripts, ServerMode};
 use crate::error::Fault;
 use crate::types::key::Key;
 use crate::util::panic::catch_panic;
+use crate::util::task::yield_once;
 
 /// Requests are collected while at least this many others are in flight.
 const BUSY_THRESHOLD: usize = 2;
@@ -170,7 +169,7 @@ impl Batches {
             // sends the requests, so that their callers get an error.
             let batches = DropGuard::new(Arc::clone(self), |batches| batches.send_collected());
             self.transport.spawn_for_any_worker(async move {
-                yield_to_ready_tasks().await;
+                yield_once().await;
                 let deliveries = DropGuard::dismiss(batches).send_batches();
                 join_all(deliveries).await;
             });
@@ -344,22 +343,6 @@ fn batch_arguments(callers: &[Caller]) -> Vec<Argument<'_>> {
         }
     }
     arguments
-}
-
-/// Yields until the other ready tasks have run.
-///
-/// We avoid tokio's `yield_now`, because only the current thread could resume the task afterwards,
-/// and that thread may be blocked.
-async fn yield_to_ready_tasks() {
-    let mut has_waited = false;
-    poll_fn(|context| {
-        if mem::replace(&mut has_waited, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 /// Orders the keys of several locks the way `batch.lua` and `acquire_all.lua` expect: all lock

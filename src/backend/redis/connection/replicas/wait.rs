@@ -44,6 +44,9 @@ const IMPOSSIBLE_REPLICAS: u32 = 1000;
 const FIRST_WAKE_UP: Duration = Duration::from_millis(3);
 /// This many pings cover most of a second, after which any server has had a tick.
 const MAX_WAKE_UPS: u32 = 9;
+/// The longest time for which a `WAIT` is held back for [more callers](LastWait). It is also limited to a
+/// small part of the last one's duration.
+const MAX_GATHERING: Duration = Duration::from_micros(200);
 /// The resolution of tokio's timers.
 const MIN_WAKE_UP_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -270,6 +273,26 @@ fn wait_command(count: u32, timeout: Duration) -> Cmd {
     redis::cmd("WAIT").arg(count).arg(millis).take()
 }
 
+/// The callers of a connection's last `WAIT`.
+///
+/// Tasks that lock in a loop are back within microseconds, but on several threads. One that just misses
+/// the next `WAIT` has to sit through two, which costs four such tasks a quarter of their locks.
+#[derive(Clone, Copy)]
+struct LastWait {
+    answered: usize,
+    /// How many others had already asked for the next one.
+    queued: usize,
+    gather_until: std::time::Instant,
+}
+
+impl LastWait {
+    /// Returns `true` if some of the callers are back already, so that the rest are about to follow.
+    fn expects_more_than(self, callers: usize) -> bool {
+        let returned = callers.saturating_sub(self.queued);
+        (1..self.answered).contains(&returned) && std::time::Instant::now() < self.gather_until
+    }
+}
+
 /// Sends one `WAIT` at a time, each on behalf of all callers that have asked so far (W1). Exits
 /// when the connection is dropped.
 async fn serve_callers(
@@ -278,17 +301,25 @@ async fn serve_callers(
     mut requests: mpsc::UnboundedReceiver<WaitCaller>,
 ) {
     let mut callers = Vec::new();
+    let mut last: Option<LastWait> = None;
     while requests.recv_many(&mut callers, usize::MAX).await > 0 {
-        // Let the other tasks that are ready submit their scripts, and join this `WAIT`.
-        yield_once().await;
-        callers.extend(from_fn(|| requests.try_recv().ok()));
+        let Some(connection) = connection.upgrade() else {
+            return;
+        };
+        loop {
+            // Let the other tasks that are ready submit their scripts, and join this `WAIT`.
+            yield_once().await;
+            connection.batches.send_collected();
+            callers.extend(from_fn(|| requests.try_recv().ok()));
+            if !last.is_some_and(|last| last.expects_more_than(callers.len())) {
+                break;
+            }
+        }
         callers.retain(|caller| !caller.result.is_closed());
         if callers.is_empty() {
             continue;
         }
-        let Some(connection) = connection.upgrade() else {
-            return;
-        };
+        let sent = std::time::Instant::now();
         let outcome = connection.on_waited(connection.send_wait(required, &mut callers).await);
         // These asked before the replicas were known to be missing, and would double the stall (W3).
         while matches!(outcome, Ok(Waited::TooFew(_)))
@@ -296,6 +327,11 @@ async fn serve_callers(
         {
             caller.tell(Ok(Waited::Skipped));
         }
+        last = Some(LastWait {
+            answered: callers.len(),
+            queued: requests.len(),
+            gather_until: std::time::Instant::now() + MAX_GATHERING.min(sent.elapsed() / 12),
+        });
         for caller in callers.drain(..) {
             caller.tell(outcome.clone());
         }
