@@ -234,6 +234,12 @@ async fn p8_clocks_that_differ_by_over_half_of_the_counters_ttl_are_refused() {
         assert_refused(Locker::connect(proxy.url()).await, "synchronize them");
         let builder = Locker::builder().fencing_counter_ttl(Duration::from_hours(2));
         builder.connect(proxy.url()).await.unwrap();
+
+        let lazy = Locker::builder().connect_lazily(proxy.url()).unwrap();
+        assert_refused(lazy.mutex("k").lock().await, "synchronize them");
+        proxy.unblock_command("TIME");
+        proxy.answer("TIME", "ERR upstream failure");
+        assert_refused(lazy.mutex("k").lock().await, "synchronize them");
     }
 }
 

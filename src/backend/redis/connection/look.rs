@@ -162,10 +162,11 @@ impl Connection {
             Err(fault) if answered.on_error(&fault) => old.after_refusal(fault),
             outcome => outcome?,
         };
-        info.clock_error = match clock {
+        let compared = match clock.flatten() {
             None if info.has_other_time => self.compare_clocks(deadline).await,
-            compared => compared.flatten(),
+            compared => compared,
         };
+        info.clock_error = compared.unwrap_or(old.clock_error);
         let is_hidden = info.role.is_none();
         let needs_start = info.refusal.is_some() && (is_first || old.is_loading);
         let replicas = OptionFuture::from(is_hidden.then(|| self.probe_replicas(deadline)));

@@ -43,16 +43,15 @@ impl ClockError {
 }
 
 impl Connection {
-    /// Reads the server's clock, and compares it with ours. Returns `None` if they agree, or if the
-    /// server does not tell.
-    pub(super) async fn compare_clocks(&self, deadline: Instant) -> Option<ClockError> {
+    /// Reads the server's clock, and compares it with ours. Returns `None` if the server does not tell.
+    pub(super) async fn compare_clocks(&self, deadline: Instant) -> Option<Option<ClockError>> {
         let sent = SystemTime::now();
         let reply = self.send(&redis::cmd("TIME"), deadline).await.ok()?;
         let (seconds, micros): (u64, u64) = redis::from_redis_value(reply).ok()?;
         let micros = seconds.checked_mul(1_000_000)?.checked_add(micros)?;
         self.set_server_time(micros);
         let there = SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(micros))?;
-        ClockError::of(there, sent, SystemTime::now())
+        Some(ClockError::of(there, sent, SystemTime::now()))
     }
 
     /// Records the time in a reply that has just arrived.

@@ -276,7 +276,7 @@ impl Automatic {
     /// Puts the question on the watchdog, because the caller's runtime may be blocked before the answer
     /// arrives, and renewals depend on it too (P4).
     fn ask_witness(self: &Arc<Self>, connection: &Arc<Connection>) {
-        let closed = Answer::Unknown(connection.health.no_reply("the locker has been closed"));
+        let closed = Answer::Unknown(connection.health.no_reply("the server is no longer in use"));
         let (this, asking) = (Arc::clone(self), Arc::clone(connection));
         // The state also needs an answer if the task panics or never runs.
         let mut answer = DropGuard::new(closed, move |answer| {
