@@ -190,10 +190,9 @@ async fn acquires_and_releases_survive_a_brief_clusterdown() {
 /// Asserts that new lockers work with the second and the third master, whichever one they check first.
 async fn assert_new_lockers_use_the_other_masters(cluster: &Cluster, login: &str) {
     let urls = cluster.urls().into_iter();
-    let urls: Vec<_> = urls.map(|url| url.replace("//", login)).collect();
+    let urls: Vec<_> = urls.map(|url| bare(url.replace("//", login))).collect();
     for round in 0..12 {
-        let builder = Locker::builder().wait_for_replicas(0);
-        let locker = builder.cluster(&urls).await.unwrap();
+        let locker = Locker::cluster(&urls).await.unwrap();
         let lock = locker.mutex(cluster.key_at(1 + round % 2));
         lock.run(async |_| ()).await.unwrap();
     }
@@ -209,11 +208,13 @@ async fn p13_a_master_that_is_down_or_loading_does_not_stop_new_lockers() {
         full_coverage: false,
         launch: Launch::default().configuration(
             "key-load-delay 10000\nloading-process-events-interval-bytes 1024\n\
-             user ann on >pw ~* &* +@all -@dangerous",
+             rdbcompression no\nuser ann on >pw ~* &* +@all -@dangerous",
         ),
         ..ClusterOptions::three_masters()
     });
-    let fill = "for n = 1, 10000 do redis.call('SET', '{' .. KEYS[1] .. '}' .. n, n) end";
+    // With values of this size, the server answers after each key that it loads.
+    let fill =
+        "for n = 1, 10000 do redis.call('SETRANGE', '{' .. KEYS[1] .. '}' .. n, 1024, n) end";
     cluster.nodes[0].command::<()>(&["EVAL", fill, "1", &cluster.key_at(0)]);
     cluster.nodes[0].command::<()>(&["SAVE"]);
     cluster.nodes[0].kill();

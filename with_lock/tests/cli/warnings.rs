@@ -14,6 +14,15 @@ fn a_server_that_evicts_is_always_warned_about() {
 }
 
 #[test]
+fn a_user_without_info_is_always_warned_about() {
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    link.answer("INFO", "NOPERM this user may not run the 'info' command");
+    let end = run(&server, &format!("--url {} job", link.url()), "true");
+    check(&end, 0, "add +info");
+}
+
+#[test]
 fn a_clock_that_differs_is_always_warned_about() {
     let server = Server::start();
     let link = Proxy::in_front_of(server.port);
