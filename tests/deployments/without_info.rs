@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use redlease::{Builder, Lock, LockGuard, Locker};
 use testkit::*;
 
-use crate::common::waiters::{each_kind, within};
+use crate::common::waiters::{each_kind, skip_time, within};
 
 const DAY: Duration = Duration::from_hours(24);
 const WITH_CHANNELS: &str = "user ann on >pw ~* &* +@all -@dangerous";
@@ -145,4 +145,23 @@ async fn p1_an_empty_restart_of_a_server_without_a_run_id_gives_no_second_holder
         link.url()
     })
     .await;
+}
+
+#[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
+async fn p13_the_look_before_a_grant_does_not_fail_a_call_on_a_slow_link() {
+    let Some(launch) = launch(WITH_CHANNELS) else {
+        return;
+    };
+    let server = launch.start().unwrap();
+    for login in [as_ann, |url| url] {
+        let link = Proxy::in_front_of(server.port);
+        let locker = Locker::connect(login(link.url())).await.unwrap();
+        locker.mutex("first").run(async |_| ()).await.unwrap();
+        link.set(Mode::Pass, Mode::Delay(Duration::from_millis(600)));
+        skip_time(Duration::from_secs(61)).await;
+        let lock = locker.mutex(unique_key());
+        let guard = lock.try_lock_for(Duration::from_secs(1)).await;
+        assert!(guard.unwrap().is_some());
+    }
 }

@@ -155,13 +155,20 @@ impl Connection {
         let (old, arrived) = self.looks.newest.lock().clone();
         let (asked, is_first) = (std::time::Instant::now(), arrived.is_none());
         let clock = is_first || old.clock_error.is_some();
-        let clock = OptionFuture::from(clock.then(|| self.compare_clocks(deadline)));
-        let (info, clock) = tokio::join!(biased; self.require_info(deadline), clock);
-        let answered = &self.looks.inspector.info_answered;
-        let mut info = match info.inspect(|_| answered.set()) {
-            Err(fault) if answered.on_error(&fault) => old.after_refusal(fault),
+        let was_hidden = !is_first && old.role.is_none();
+        let (info, clock, replicas) = tokio::join!(
+            biased;
+            self.require_info(deadline),
+            OptionFuture::from(clock.then(|| self.compare_clocks(deadline))),
+            OptionFuture::from(was_hidden.then(|| self.probe_replicas(deadline))),
+        );
+        let inspector = &self.looks.inspector;
+        let mut info = match info.inspect(|_| inspector.info_answered.set()) {
+            Err(fault) if inspector.info_answered.on_error(&fault) => old.after_refusal(fault),
             outcome => outcome?,
         };
+        // Whatever the answer has left open takes another round trip.
+        let deadline = deadline.max(Instant::now() + inspector.timeout);
         let compared = match clock.flatten() {
             None if info.has_other_time => self.compare_clocks(deadline).await,
             compared => compared,
@@ -169,11 +176,15 @@ impl Connection {
         info.clock_error = compared.unwrap_or(old.clock_error);
         let is_hidden = info.role.is_none();
         let needs_start = info.refusal.is_some() && (is_first || old.is_loading);
-        let replicas = OptionFuture::from(is_hidden.then(|| self.probe_replicas(deadline)));
-        let start = OptionFuture::from(needs_start.then(|| self.probe_start(&mut info, deadline)));
-        let (start, replicas) = tokio::join!(biased; start, replicas);
+        let (start, late) = tokio::join!(
+            biased;
+            OptionFuture::from(needs_start.then(|| self.probe_start(&mut info, deadline))),
+            OptionFuture::from((is_hidden && !was_hidden).then(|| self.probe_replicas(deadline))),
+        );
         start.transpose()?;
-        info.replicas = replicas.transpose()?.unwrap_or(info.replicas);
+        if let Some(replicas) = replicas.or(late).filter(|_| is_hidden) {
+            info.replicas = replicas?;
+        }
         Ok(Look { info, asked })
     }
 

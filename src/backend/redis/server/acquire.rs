@@ -51,14 +51,14 @@ impl Server {
             1 => &all_arguments[..3],
             _ => &all_arguments[..],
         };
-        let deadline = Instant::now() + timeout;
+        let mut deadline = Instant::now() + timeout;
         let choice = ConnectionChoice::Own;
         let connection = self.router.get(keys[0], choice, deadline).await?;
         let in_flight = connection.batches.begin();
         let mut request = self.in_doubt.begin(slice::from_ref(claim));
         let mut batch_reply = None;
         if fences.count == 1 && in_flight.is_busy {
-            self.ensure_may_send(script, &connection, deadline).await?;
+            deadline += self.ensure_may_send(script, &connection, deadline).await?;
             request.on_send(&connection);
             let op = BatchOp::Acquire {
                 floor: fences.first,

@@ -24,16 +24,19 @@ impl Server {
     ///
     /// Nothing is sent during the grace period, so no redirection tells us if a cluster master has been
     /// demoted. Its callers can therefore keep waiting until the period ends.
+    ///
+    /// Returns how long a look has taken. Add that to the deadline, or the script times out on a slow link.
     pub(super) async fn ensure_may_send(
         &self,
         script: Script,
         connection: &Arc<Connection>,
         deadline: Instant,
-    ) -> Result<(), Fault> {
+    ) -> Result<Duration, Fault> {
+        let mut delay = Duration::ZERO;
         // A busy lock can be handed over within the process for as long as these succeed.
         let keeps = matches!(script, Script::Keep | Script::SharedKeep);
         if !keeps && !self.can_grant(script) {
-            return Ok(());
+            return Ok(delay);
         }
         // Loading, a promotion or a new setting does not close the connection, so look again before
         // refusing.
@@ -42,7 +45,9 @@ impl Server {
             .recent_info()
             .is_none_or(|info| is_ready(&info).is_err())
         {
+            let began = Instant::now();
             is_ready(&*Box::pin(connection.look_again(deadline)).await?)?;
+            delay = began.elapsed();
         }
         // A quorum also uses servers that failed the checks at connect time, so check again here.
         self.check_uptime(connection)?;
@@ -50,7 +55,7 @@ impl Server {
             Some(Some(grace)) if !keeps && Instant::now() < grace.end => {
                 Err(Fault::temporary(connection.server(), grace.or_sooner()))
             }
-            _ => Ok(()),
+            _ => Ok(delay),
         }
     }
 

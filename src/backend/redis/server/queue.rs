@@ -91,8 +91,8 @@ impl Server {
         deadline: Instant,
     ) -> Result<Option<Reply>, Fault> {
         let claim = &request.claims[0];
-        self.ensure_may_send(Script::SharedHeartbeats, &connection, deadline)
-            .await?;
+        let delay = self.ensure_may_send(Script::SharedHeartbeats, &connection, deadline);
+        let deadline = deadline + delay.await?;
         let data_age = (claim.kind == Kind::Reader).then(|| connection.data_age());
         let router = self.router.clone();
         let sender = GroupSender {

@@ -34,7 +34,7 @@ pub(in crate::backend) struct Reply {
     pub(super) connection: Arc<Connection>,
     /// When the request was sent, measured before it was handed to the connection.
     pub(super) sent: Moment,
-    /// How much the call's deadline was extended because a failover held it back.
+    /// How much the call's deadline was extended because a failover or a look held it back.
     pub(super) extra_time: Duration,
     pub(super) patience: Patience,
     pub(super) value: Value,
