@@ -102,6 +102,16 @@ impl Monitors for Shard {
             let mut changes = cluster.changes();
             cluster.refresh();
             let _ = tokio::time::timeout(timeout, changes.changed()).await;
+            // A master that is importing its first slot is not in the map.
+            let is_in_map = cluster
+                .topology
+                .read()
+                .slots
+                .position(&self.address)
+                .is_some();
+            if !is_in_map && !cluster.redirect_targets.lock().contains_key(&self.address) {
+                return Err(Fault::no_reply(server, "the cluster has replaced it"));
+            }
             let (asked, deadline) = (std::time::Instant::now(), Instant::now() + timeout);
             let answers = cluster.masters().into_iter().map(|master| async move {
                 let role = async { master.open(deadline).await?.fetch_role(deadline).await };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlease::{LockGuard, Locker};
-use testkit::{Cluster, ClusterOptions, Launch, Network, eventually, slot_of};
+use testkit::{Cluster, ClusterOptions, DEADLINE, Launch, Network, eventually, slot_of};
 
 use crate::replicas::failover::{TTL, builder, hold, locks, overlaps, rivals};
 use crate::replicas::{DAY, assert_unconfirmed};
@@ -67,4 +67,45 @@ async fn p13_masters_that_have_replaced_the_others_vouch_for_a_master_without_re
         guard.renew().await.unwrap();
     }
     hold(&locks(&locker, &format!("{name}:new"))).await;
+}
+
+#[tokio::test]
+async fn p1_the_other_masters_do_not_vouch_for_a_master_that_they_have_replaced() {
+    let network = Network::new();
+    let cluster = Cluster::with(&ClusterOptions {
+        launch: Launch::default().network(&network),
+        node_timeout: 10 * DEADLINE,
+        ..ClusterOptions::default()
+    });
+    let (old, key) = (&cluster.nodes[0], cluster.key_at(0));
+    old.until_confirming(&format!("{{{key}}}"));
+    let seeds = network.urls(&cluster.nodes[1..3], "outside");
+    // This locker still reaches the old master, which never hears of the failover.
+    let (announced, direct) = (old.announced_port(), old.port);
+    let around = move |host: &str, port| {
+        (
+            host.to_owned(),
+            if port == announced { direct } else { port },
+        )
+    };
+    let stale = Locker::builder()
+        .address_map(around)
+        .cluster(&seeds)
+        .await
+        .unwrap();
+
+    let replica = cluster.replicas_of(0)[0];
+    network.partition(&[old], &[]);
+    cluster.nodes[replica].command::<()>(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
+    let new_port = format!(":{}", cluster.nodes[replica].announced_port());
+    eventually("the other masters know of the failover", || {
+        cluster.nodes[1..3].iter().all(|node| {
+            let redirection = node.query::<bool>(&["EXISTS", &key]).unwrap_err();
+            redirection.to_string().contains(&new_port)
+        })
+    })
+    .await;
+    let holder = Locker::builder().ttl(DAY).cluster(&seeds).await.unwrap();
+    let _guard = holder.mutex(&key).lock().await.unwrap();
+    assert!(stale.mutex(&key).try_lock().await.unwrap().is_none());
 }
