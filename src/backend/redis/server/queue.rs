@@ -126,8 +126,9 @@ impl Server {
         deadline: Instant,
     ) -> Result<HeartbeatReply, Fault> {
         let (claim, connection) = (&request.claims[0], &reply.connection);
-        let is_waiting = matches!(reply.items(), [Value::Int(WAITING), ..]);
-        connection.replicas.set_taken(claim.key.name(), is_waiting);
+        // A lock that came from a release is probably taken again by the time we ask for it next.
+        let is_busy = matches!(reply.items(), [Value::Int(WAITING | GRANTED_EARLIER), ..]);
+        connection.replicas.set_taken(claim.key.name(), is_busy);
         let outcome = match reply.items() {
             [
                 Value::Int(granted @ (GRANTED_NOW | GRANTED_EARLIER)),

@@ -10,7 +10,7 @@ const ENTRIES: usize = 1024;
 
 /// What has recently happened on one connection.
 pub(super) struct Forecast {
-    /// For each hash of a key, whether the last request for the lock was refused.
+    /// For each hash of a key, whether the last request for the lock was refused or had to wait.
     is_taken: [AtomicBool; ENTRIES],
     /// Whether a `WAIT` has timed out since the replicas last confirmed a write.
     lacks_replicas: AtomicBool,
