@@ -66,13 +66,15 @@ impl Inspector {
     }
 }
 
+type Outcome = Arc<SetOnce<Result<(), Fault>>>;
+
 /// The looks of one connection.
 pub(super) struct Looks {
     inspector: Arc<Inspector>,
     /// The newest answer, and when it arrived. There is no time if the connection does not look.
     newest: Mutex<(Arc<ServerInfo>, Option<Instant>)>,
     /// The outcome of the look that is in flight, or of the last one.
-    outcome: Mutex<Option<Arc<SetOnce<Result<(), Fault>>>>>,
+    outcome: Mutex<Option<Outcome>>,
 }
 
 impl Looks {
@@ -133,7 +135,7 @@ impl Connection {
 
     /// Starts a look, unless one is in flight. It has its own task, so that no caller depends on another
     /// being polled (P9).
-    fn spawn_look(self: &Arc<Self>, deadline: Instant) -> Arc<SetOnce<Result<(), Fault>>> {
+    fn spawn_look(self: &Arc<Self>, deadline: Instant) -> Outcome {
         let mut last = self.looks.outcome.lock();
         if let Some(in_flight) = last.as_ref().filter(|outcome| !outcome.initialized()) {
             return Arc::clone(in_flight);

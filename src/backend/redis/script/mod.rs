@@ -170,6 +170,17 @@ impl ScriptLoads {
     }
 }
 
+impl Script {
+    /// Returns `true` if the replicas have to confirm the script's usual reply (P14).
+    pub(crate) fn is_usually_confirmed(self) -> bool {
+        let is_renewal = matches!(self, Self::Renew | Self::RenewMany | Self::SharedRenew);
+        let is_commit = matches!(self, Self::Commit | Self::SharedCommit);
+        let is_min_hold = matches!(self, Self::Retire | Self::SharedRetire);
+        let changes_lease = matches!(self, Self::RaiseAll | Self::SharedDowngrade);
+        self.can_grant() || is_renewal || is_commit || is_min_hold || changes_lease
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::names::SCRIPTS;

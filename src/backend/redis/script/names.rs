@@ -63,15 +63,6 @@ scripts! {
 }
 
 impl Script {
-    /// Returns `true` if the replicas have to confirm the script's usual reply (P14).
-    pub(crate) fn is_usually_confirmed(self) -> bool {
-        let is_renewal = matches!(self, Self::Renew | Self::RenewMany | Self::SharedRenew);
-        let is_commit = matches!(self, Self::Commit | Self::SharedCommit);
-        let is_min_hold = matches!(self, Self::Retire | Self::SharedRetire);
-        let changes_lease = matches!(self, Self::RaiseAll | Self::SharedDowngrade);
-        self.can_grant() || is_renewal || is_commit || is_min_hold || changes_lease
-    }
-
     /// Returns `true` if the script can make its caller a holder, or give it a vote in a quorum, so
     /// that `restart_grace` has to block it (P15).
     pub(crate) fn can_grant(self) -> bool {
