@@ -6,6 +6,7 @@
 mod acl;
 mod acquire;
 mod backend;
+mod batch;
 pub(crate) mod call;
 mod commit;
 mod connect;
