@@ -31,14 +31,11 @@ impl Connection {
     /// Returns a temporary fault if a new connection's server is not a master. A replica would answer
     /// reads, but its stale data could make a held lock look lost (P13).
     pub(crate) async fn ensure_master(&self, deadline: Instant) -> Result<(), Fault> {
-        let role = match self.info().role {
-            Some(role) => Ok(Some(role)),
-            None => match self.send_role(deadline).await {
-                Err(fault) if is_forbidden(&fault) => {
-                    self.require_info(deadline).await.map(|info| info.role)
-                }
-                outcome => outcome,
-            },
+        let role = match self.send_role(deadline).await {
+            Err(fault) if is_forbidden(&fault) => {
+                self.require_info(deadline).await.map(|info| info.role)
+            }
+            outcome => outcome,
         };
         match role {
             Ok(Some(Role::Master)) => Ok(()),
