@@ -6,12 +6,12 @@ use std::error::Error as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_ok};
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use testkit::{
     DEADLINE, MASTER, SentinelOptions, Sentinels, Server, cli_program, eventually, until_released,
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout_at};
 
 use crate::common::waiters::{each_kind, poll_pending, within};
 use crate::common::watching::DAY;
@@ -251,17 +251,20 @@ async fn p13_delayed_requests_cause_no_errors_and_no_conflicts_with_own_locks() 
 
 /// Like [`until_held_back`], but does not mistake a timeout for the failover.
 async fn until_failover_is_reported(locker: &Locker, end: Instant) {
-    let lock = locker.mutex("free");
-    while Instant::now() < end {
-        if let Err(error) = lock.try_lock_for(Duration::from_millis(50)).await
-            && let Some(cause) = error.source()
-            && cause.to_string().contains("a failover is under way")
-        {
-            return;
-        }
-        tokio::task::yield_now().await;
-    }
-    panic!("an error must name the failover while requests are held back");
+    let limit = Duration::from_millis(50);
+    // The calls overlap, because one that precedes the announcement waits for the frozen replicas.
+    let call = async |number: u32| {
+        sleep(limit * number).await;
+        let lock = locker.mutex(format!("free:{number}"));
+        let error = lock.try_lock_for(limit).await.err().ok_or(())?;
+        let cause = error.source().ok_or(())?.to_string();
+        cause.contains("a failover is under way").ok_or(())
+    };
+    let first = select_ok((0..40).map(|number| Box::pin(call(number))));
+    assert!(
+        matches!(timeout_at(end.into(), first).await, Ok(Ok(_))),
+        "an error must name the failover while requests are held back"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
