@@ -170,12 +170,12 @@ fn invalid_values_are_rejected_with_the_name_of_the_option() {
 #[test]
 fn a_user_without_the_permission_that_an_option_needs_is_refused() {
     let server = Server::start();
-    server.add_user("locks", &["nopass", "~*", "&*", "+@all", "-wait", "-info"]);
     let url = format!("--url redis://locks@127.0.0.1:{}", server.port);
-    for (option, words) in [
-        ("--replicas 1", "--replicas needs"),
-        (LONG_GRACE, "--restart-grace needs"),
+    for (missing, option, words) in [
+        ("-wait", "--replicas 1", "--replicas needs"),
+        ("-info", LONG_GRACE, "--restart-grace needs"),
     ] {
+        server.add_user("locks", &["nopass", "~*", "&*", "+@all", missing]);
         let end = run(&server, &format!("{url} {option} job"), "echo in");
         assert_failed(&end, 77, words);
     }

@@ -37,9 +37,11 @@ pub(crate) struct ConnectOptions {
 }
 
 impl ConnectOptions {
-    /// Returns `false` if the user has turned off every default that relies on `INFO`.
+    /// Returns `true` if a default relies on `INFO`, and a server that refuses it is still used.
     pub(super) fn has_checks(&self) -> bool {
-        !self.allows_eviction || self.restart_grace.is_automatic() || self.replicas.is_none()
+        let grace = &self.restart_grace;
+        !grace.is_explicit()
+            && (!self.allows_eviction || grace.is_automatic() || self.replicas.is_none())
     }
 
     #[cfg(test)]
