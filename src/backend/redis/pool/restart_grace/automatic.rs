@@ -50,8 +50,11 @@ pub(super) fn on_lost(server: &str, time: Instant) {
 
 /// Returns what is left of the server's grace period.
 pub(super) fn grace(server: &Arc<str>, info: &ServerInfo) -> Option<InGrace> {
+    let mut starts = STARTS.get().lock();
+    // Read the clock under the lock, or another connection's empty period could end after `now`.
     let now = Instant::now();
-    let (end, is_new) = STARTS.get().lock().end_of_grace(server, info, now);
+    let (end, is_new) = starts.end_of_grace(server, info, now);
+    drop(starts);
     let remaining = end
         .checked_duration_since(now)
         .filter(|left| !left.is_zero())?;
