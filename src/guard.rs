@@ -1,5 +1,5 @@
 //! `LockGuard`, the handle to a held lock. Renewal, release on drop and loss detection are
-//! implemented in `watchdog/`.
+//! implemented in `engine/`.
 
 use std::fmt;
 use std::mem;
@@ -13,11 +13,11 @@ use redis::aio::ConnectionLike;
 use redis::{Cmd, FromRedisValue, Pipeline, RedisFuture, Value};
 use tokio_util::sync::CancellationToken;
 
+use crate::engine::{CoreHandle, GuardLifetime, OwnedLock};
 use crate::error::{Cause, Error, Lost, LostReason};
 use crate::lease::Lease;
 use crate::lease::text::LeaseText;
 use crate::types::options::clamp_timeout;
-use crate::watchdog::{CoreHandle, GuardLifetime, OwnedLock};
 
 /// An RAII guard for a held lock. The lock is released when the guard is dropped.
 ///
@@ -73,7 +73,7 @@ pub struct LockGuard {
     // Must be dropped before `lock`. Initialized by the first call to `ended`.
     end: OnceLock<FireEndOnDrop>,
     // `LockGuard` does not implement `Drop` itself. The lock is released by the `Drop` impl of the
-    // `SingleKeyLock` or `MultiKeyLock` in this field; see `watchdog/release/on_drop.rs`.
+    // `SingleKeyLock` or `MultiKeyLock` in this field; see `engine/release/on_drop.rs`.
     pub(crate) lock: OwnedLock,
     // Must be dropped after `lock`, because it reports the release.
     _lifetime: GuardLifetime,

@@ -105,6 +105,7 @@ mod acquire;
 mod backend;
 pub mod blocking;
 mod config;
+mod engine;
 mod error;
 mod guard;
 mod in_memory;
@@ -115,7 +116,6 @@ mod table;
 mod telemetry;
 mod types;
 mod util;
-mod watchdog;
 
 pub use config::credentials::Credentials;
 pub use error::{Cause, Error, Lost, LostReason};

@@ -11,10 +11,10 @@ use tokio::time::Instant;
 
 use crate::acquire::wait::Wait;
 use crate::backend::timeout::pause_aware_timeout;
+use crate::engine::LockerCore;
 use crate::error::{Error, Fault};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
-use crate::watchdog::LockerCore;
 
 /// Waits until the caller is allowed to start acquiring. If it had to wait, returns the time since
 /// which the store is not known to have replied. That period counts towards `outage_limit`.

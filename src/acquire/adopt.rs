@@ -10,11 +10,11 @@ use crate::acquire::wait::Wait;
 use crate::acquire::wait_in_process::LocalWaiter;
 use crate::acquire::{Contender, with_polls_recorded};
 use crate::backend::{Adoption, Feature};
+use crate::engine::{LockerCore, SingleKeyLock};
 use crate::error::{Error, Fault, Lost};
 use crate::table::{Arrival, Entry};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
-use crate::watchdog::{LockerCore, SingleKeyLock};
 
 /// Takes over the lock from the value `from`, provided that this value still holds it.
 pub(crate) async fn adopt(

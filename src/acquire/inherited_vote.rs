@@ -5,7 +5,7 @@
 //! least time left, so on a distant quorum most turns would otherwise be wasted.
 //!
 //! The cancelled call offers its claim together with the heartbeat that is collecting the votes
-//! (`watchdog/release/offered_votes.rs`). The next contender continues to poll that heartbeat, so the
+//! (`engine/release/offered_votes.rs`). The next contender continues to poll that heartbeat, so the
 //! quorum sees one call that was never cancelled. It only does so if it wants the same lease and can
 //! wait for the replies, and otherwise undoes the claim (P10).
 
@@ -20,9 +20,9 @@ use tokio::time::Instant;
 use crate::acquire::Contender;
 use crate::acquire::wait::Wait;
 use crate::backend::{Claim, Fences, HeartbeatReply, InheritedPlace};
+use crate::engine::{OfferedVote, QuorumHeartbeat, is_exiting};
 use crate::error::Fault;
 use crate::types::value::Rank;
-use crate::watchdog::{OfferedVote, QuorumHeartbeat, is_exiting};
 
 impl Contender<'_> {
     /// Returns whether this call can offer and inherit votes. A campaign cannot, because its requests

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use crate::acquire::Contender;
 use crate::backend::Voting;
 use crate::backend::retry::RetryBudget;
+use crate::engine::SingleKeyLock;
 use crate::error::Error;
-use crate::watchdog::SingleKeyLock;
 
 /// The timeout for a final attempt, which is made when the caller's own time limit has already
 /// expired.

@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 use crate::backend::InGrace;
 use crate::backend::retry::RetryBudget;
+use crate::engine::report_outage;
 use crate::error::{Error, Fault};
 use crate::telemetry::metrics::measurement::{Measurement, Problem};
 use crate::telemetry::metrics::record;
-use crate::watchdog::report_outage;
 
 /// After this long, an outage is counted in the metrics even if the call keeps retrying. A campaign
 /// never gives up, so it would otherwise not be counted at all.

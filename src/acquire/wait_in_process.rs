@@ -12,12 +12,12 @@ use tokio::time::{Instant, timeout_at};
 use crate::acquire::wait::Wait;
 use crate::acquire::with_polls_recorded;
 use crate::backend::timeout::pause_aware_timeout;
+use crate::engine::{LockerCore, SingleKeyLock, report_handed_over};
 use crate::error::{Error, Fault};
 use crate::table::{Arrival, Entry, GrantedClaim, LeaseRef, LocalUser, NextStep};
 use crate::telemetry::metrics::measurement::HandoverPath;
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
-use crate::watchdog::{LockerCore, SingleKeyLock, report_handed_over};
 
 /// A task in this process that wants a key, from its arrival until it holds the lock. If it is
 /// dropped before then, its turn (or the lease that was being handed to it) goes to the next waiter

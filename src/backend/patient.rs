@@ -1,5 +1,5 @@
 //! Defines `PatientClaim`, which tells a store for how long a patient renewal is wanted.
-//! `watchdog/patient.rs` describes these renewals and their invariants.
+//! `engine/watchdog/patient.rs` describes these renewals and their invariants.
 
 use std::sync::Arc;
 

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::acquire::wait::Wait;
+use crate::engine::{ExitWaitGuard, is_exiting};
 use crate::error::{Error, Lost};
 use crate::guard::{LockGuard, convert_replies};
 use crate::lease::Lease;
@@ -28,7 +29,6 @@ use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
-use crate::watchdog::{ExitWaitGuard, is_exiting};
 
 /// The minimum time between the starts of two attempts, no matter how quickly terms end. This is
 /// also the delay after stepping down, which keeps a program that is about to exit from being

@@ -22,6 +22,7 @@ use crate::acquire::wait::Wait;
 use crate::acquire::{acquire, acquire_all};
 use crate::backend::Feature;
 use crate::backend::MAX_LISTED_WAITERS;
+use crate::engine::{CoreHandle, OwnedLock};
 use crate::error::{Error, Fault};
 use crate::guard::LockGuard;
 use crate::telemetry::events::{emit, event};
@@ -33,7 +34,6 @@ use crate::types::options::{CheckedOptions, Options, clamp_timeout, default_rene
 use crate::types::value::Owner;
 use crate::util::abbreviate::Abbreviated;
 use crate::util::fork::PerProcess;
-use crate::watchdog::{CoreHandle, OwnedLock};
 
 pub(crate) use crate::lock::instrument::Acquisition;
 

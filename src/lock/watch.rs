@@ -1,4 +1,4 @@
-//! `Watch`, which tracks the holders of a lock. Its requests are sent by `watchdog/watch.rs`.
+//! `Watch`, which tracks the holders of a lock. Its requests are sent by `engine/watchdog/watch.rs`.
 
 use std::fmt;
 use std::mem;

@@ -7,6 +7,7 @@ use crate::config::credentials::Credentials;
 use crate::config::provider::Provider;
 use crate::config::safety::Safety;
 use crate::config::tls::Certificates;
+use crate::engine::Settings;
 use crate::error::Error;
 use crate::types::kind::Kind;
 use crate::types::options::{
@@ -14,7 +15,6 @@ use crate::types::options::{
 };
 use crate::types::value::Owner;
 use crate::util::dns::Resolver;
-use crate::watchdog::Settings;
 
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 use crate::config::tls::ClientCertificate;

@@ -1,5 +1,5 @@
 //! Finds waits that have lasted long enough to be reported. The watchdog looks for them whenever it
-//! visits a key, and `watchdog/wait_reports.rs` emits the events and metrics.
+//! visits a key, and `engine/wait_reports.rs` emits the events and metrics.
 
 use std::mem;
 use std::sync::Arc;

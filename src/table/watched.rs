@@ -1,7 +1,7 @@
 //! The keys that are followed by a `Watch`, along with their last known holders.
 //!
 //! All watches of a key share one [`WatchedKey`], which a watchdog task keeps up to date
-//! (`watchdog/watch.rs`).
+//! (`engine/watchdog/watch.rs`).
 
 use std::collections::HashMap;
 use std::mem;

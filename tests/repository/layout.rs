@@ -13,7 +13,7 @@ const LAYERS: &[&str] = &[
     "guard.rs",
     "in_memory.rs",
     "acquire/",
-    "watchdog/",
+    "engine/",
     "table/",
     "lease/",
     "backend/quorum/",

@@ -23,13 +23,13 @@ use crate::backend::quorum::{Member, Quorum, QuorumPushListener};
 use crate::backend::tests::faulty::{Faulty, InjectedFault};
 use crate::config::safety::Safety;
 use crate::config::tls::Certificates;
+use crate::engine::{CoreHandle, Settings};
 use crate::table::LockTable;
 use crate::types::kind::Kind;
 use crate::types::options::{COUNTER_TTL, Options};
 use crate::types::value::Owner;
 use crate::util::clock::Clock;
 use crate::util::dns::Resolver;
-use crate::watchdog::{CoreHandle, Settings};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 const OUTAGE_LIMIT: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! Sends a patient renewal (`watchdog/patient.rs`) to all servers, and counts their replies.
+//! Sends a patient renewal (`engine/watchdog/patient.rs`) to all servers, and counts their replies.
 //!
 //! Unlike an ordinary renewal, it has no other effect. It releases nothing, because its result may
 //! be discarded (M3). It does not count towards a server's health, because a server that is this

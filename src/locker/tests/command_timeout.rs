@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::backend::tests::faulty::Faulty;
 use crate::backend::tests::faulty::InjectedFault::{Hang, ReportNotOurs, SlowReply, YieldOnce};
+use crate::engine::{CoreHandle, LockerCore};
 use crate::table::LockTable;
 use crate::util::clock::Clock;
-use crate::watchdog::{CoreHandle, LockerCore};
 use crate::{Error, InMemory, Locker};
 
 const SECOND: Duration = Duration::from_secs(1);

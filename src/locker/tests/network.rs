@@ -10,11 +10,11 @@ use crate::backend::memory::Memory;
 use crate::backend::quorum::tests::link::Link;
 use crate::backend::quorum::{Quorum, QuorumPushListener};
 use crate::backend::{Backend, PushListener};
+use crate::engine::{CoreHandle, LockerCore};
 use crate::lock::Lock;
 use crate::locker::Locker;
 use crate::table::LockTable;
 use crate::util::clock::Clock;
-use crate::watchdog::{CoreHandle, LockerCore};
 
 pub(super) const KEY: &str = "k";
 

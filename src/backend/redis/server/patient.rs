@@ -1,4 +1,4 @@
-//! Sends patient renewals (`watchdog/patient.rs`), and stops waiting for replies that are no longer
+//! Sends patient renewals (`engine/watchdog/patient.rs`), and stops waiting for replies that are no longer
 //! of use.
 
 use std::io;
