@@ -23,6 +23,7 @@ const LAYERS: &[&str] = &[
     "backend/redis/router.rs",
     "backend/redis/pool/",
     "backend/redis/connection/",
+    "backend/redis/errors/",
     "backend/redis/script/",
     "backend/redis/mod.rs",
     "backend/tests/",

@@ -6,6 +6,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod connection;
+pub(crate) mod errors;
 pub(crate) mod pool;
 pub(crate) mod router;
 pub(crate) mod script;

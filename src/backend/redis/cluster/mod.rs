@@ -33,7 +33,7 @@ use crate::backend::fan_out::FanOut;
 use crate::backend::redis::cluster::map::{Address, SlotMap};
 use crate::backend::redis::cluster::members::Members;
 use crate::backend::redis::cluster::shard::Shard;
-use crate::backend::redis::connection::failure::Redirection;
+use crate::backend::redis::errors::failure::Redirection;
 use crate::backend::redis::pool::Connections;
 use crate::backend::redis::pool::endpoint::{Endpoint, with_same_tls};
 use crate::backend::redis::pool::lookups::Lookups;

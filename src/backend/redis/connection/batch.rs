@@ -36,10 +36,10 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::backend::Claim;
-use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::replicas::wait::WaitRequest;
 use crate::backend::redis::connection::transport::{Request, Transport, reply_to};
+use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::script::{Argument, Script, Scripts, ServerMode};
 use crate::error::Fault;
 use crate::types::key::Key;

@@ -13,11 +13,11 @@ use tokio::time::{Instant, sleep_until};
 use crate::backend::Claim;
 use crate::backend::claim::CancelledCommits;
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::server_error;
-use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::health::MAX_BACKLOG_WAIT;
 use crate::backend::redis::connection::replicas::wait::WaitRequest;
-use crate::backend::redis::connection::server_error::ServerError;
+use crate::backend::redis::errors::class::server_error;
+use crate::backend::redis::errors::failure::Failure;
+use crate::backend::redis::errors::server_error::ServerError;
 
 /// Sets the expiry of the requests of one call to `commit`.
 pub(crate) struct Expiry<'a> {

@@ -31,8 +31,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::transport::{Request, reply_to};
+use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::script::{Argument, Script, Scripts};
 use crate::backend::{Claim, Fences};
 use crate::error::Fault;

@@ -6,8 +6,8 @@ use redis::{Cmd, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::{fault_of, server_error};
-use crate::backend::redis::connection::server_error::{ServerError, without_arguments};
+use crate::backend::redis::errors::class::{fault_of, server_error};
+use crate::backend::redis::errors::server_error::{ServerError, without_arguments};
 use crate::error::{Fault, RefusalReason};
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;

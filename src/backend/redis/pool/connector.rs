@@ -46,17 +46,17 @@ use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::dial::connect;
-use crate::backend::redis::connection::error_class::{
-    Resp3Refusal, fault_of, is_login_refused, is_not_resp, is_permanent_connect_error,
-    is_protocol_mismatch,
-};
+use crate::backend::redis::connection::facts::look::Inspector;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
-use crate::backend::redis::connection::look::Inspector;
 use crate::backend::redis::connection::push::{MissingPush, PushReceiver, PushWarnings};
 use crate::backend::redis::connection::replicas::ReplicaWait;
 use crate::backend::redis::connection::replicas::automatic::Masters;
-use crate::backend::redis::connection::server_error::ServerError;
+use crate::backend::redis::errors::class::{
+    Resp3Refusal, fault_of, is_login_refused, is_not_resp, is_permanent_connect_error,
+    is_protocol_mismatch,
+};
+use crate::backend::redis::errors::server_error::ServerError;
 use crate::backend::redis::pool::auth::{explain_missing_colon, log_in};
 use crate::backend::redis::pool::endpoint::{self, Endpoint};
 use crate::backend::redis::pool::lookups::Lookups;

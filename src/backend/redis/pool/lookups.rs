@@ -16,7 +16,7 @@ use redis::{ConnectionAddr, RedisError};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::backend::redis::connection::error_class::{fault_of, is_permanent_connect_error};
+use crate::backend::redis::errors::class::{fault_of, is_permanent_connect_error};
 use crate::backend::timeout::pause_aware_timeout;
 use crate::error::Fault;
 use crate::util::dns::Resolver;

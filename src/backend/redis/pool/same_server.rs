@@ -17,7 +17,7 @@ use futures_util::future::{join_all, join3, select_ok};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::info::Role;
+use crate::backend::redis::connection::facts::info::Role;
 use crate::backend::redis::pool::Connections;
 use crate::telemetry::events::{emit, event};
 

@@ -19,7 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::backend::redis::connection::error_class::is_protocol_mismatch;
+use crate::backend::redis::errors::class::is_protocol_mismatch;
 use crate::error::{Fault, RefusalReason};
 
 /// The scheme is checked if connecting takes longer than this or half the timeout, whichever is

@@ -7,7 +7,7 @@ use redis::{ConnectionInfo, RedisConnectionInfo};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
-use crate::backend::redis::connection::layout::KnownLayout;
+use crate::backend::redis::connection::facts::layout::KnownLayout;
 use crate::backend::redis::pool::endpoint::{AddressMap, Endpoint};
 use crate::backend::redis::pool::restart_grace::RestartGrace;
 use crate::config::credentials::Credentials;

@@ -5,12 +5,12 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_protocol_mismatch;
-use crate::backend::redis::connection::info::Role;
+use crate::backend::redis::connection::facts::info::Role;
 use crate::backend::redis::connection::replicas::Setting;
 use crate::backend::redis::connection::replicas::automatic::{Automatic, Witness};
 use crate::backend::redis::connection::replicas::state::Answer;
 use crate::backend::redis::connection::replicas::wait::RequiredReplicas;
+use crate::backend::redis::errors::class::is_protocol_mismatch;
 use crate::backend::redis::pool::connector::Connector;
 use crate::error::Fault;
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use crate::backend::redis::connection::error_class::Resp3Refusal;
+use crate::backend::redis::errors::class::Resp3Refusal;
 use crate::backend::redis::sentinel::Sentinels;
 use crate::backend::redis::sentinel::choice::Event;
 use crate::backend::redis::sentinel::client::{QueryError, is_refusal};

@@ -4,12 +4,12 @@ use redis::{Cmd, Value};
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::{
+use crate::backend::redis::connection::facts::layout::Layout;
+use crate::backend::redis::errors::class::{
     is_forbidden, is_key_forbidden, is_login_refused, is_rejection,
 };
-use crate::backend::redis::connection::failure::Failure;
-use crate::backend::redis::connection::layout::Layout;
-use crate::backend::redis::connection::server_error::is_forbidden_in_script;
+use crate::backend::redis::errors::failure::Failure;
+use crate::backend::redis::errors::server_error::is_forbidden_in_script;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script, ServerMode};
 use crate::backend::redis::server::Server;

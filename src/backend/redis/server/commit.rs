@@ -19,8 +19,8 @@ use redis::{Arg, Cmd, Pipeline, Value};
 use tokio::time::{Instant, sleep_until};
 
 use crate::backend::redis::connection::expiry::Expiry;
+use crate::backend::redis::connection::facts::layout::Layout;
 use crate::backend::redis::connection::health::{MAX_BACKLOG_WAIT, MAX_IDLE};
-use crate::backend::redis::connection::layout::Layout;
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::{is_rejection, is_wait_on_a_replica};
 use crate::backend::redis::connection::replicas::wait::MIN_WAIT;
+use crate::backend::redis::errors::class::{is_rejection, is_wait_on_a_replica};
 use crate::backend::redis::server::Server;
 use crate::error::Fault;
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::backend::InGrace;
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::info::ServerInfo;
+use crate::backend::redis::connection::facts::info::ServerInfo;
 use crate::backend::redis::pool::restart_grace::begin_once_loaded;
 use crate::backend::redis::script::{Script, ServerMode};
 use crate::backend::redis::server::Server;

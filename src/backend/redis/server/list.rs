@@ -11,8 +11,8 @@ use futures_util::future::try_join_all;
 use redis::{Cmd, FromRedisValue};
 use tokio::time::Instant;
 
-use crate::backend::redis::connection::error_class::{is_forbidden, is_key_forbidden};
-use crate::backend::redis::connection::failure::Failure;
+use crate::backend::redis::errors::class::{is_forbidden, is_key_forbidden};
+use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;

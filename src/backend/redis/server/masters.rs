@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_rejection;
+use crate::backend::redis::errors::class::is_rejection;
 use crate::backend::redis::router::{ConnectionChoice, Router, cluster_node_fault};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::MAX_CONNECTIONS_TRIED;

@@ -36,7 +36,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use crate::backend::Claim;
-use crate::backend::redis::connection::layout::Layout;
+use crate::backend::redis::connection::facts::layout::Layout;
 use crate::backend::redis::connection::push::MissingPushes;
 use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::router::Router;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backend::redis::connection::failure::Failure;
+use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::script::{Script, ServerMode};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::holders::parse_holders;

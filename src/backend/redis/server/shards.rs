@@ -21,8 +21,8 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::failure::Failure;
-use crate::backend::redis::connection::layout::Layout;
+use crate::backend::redis::connection::facts::layout::Layout;
+use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;

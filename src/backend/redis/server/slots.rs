@@ -7,9 +7,9 @@
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_cross_slot;
-use crate::backend::redis::connection::failure::Failure;
-use crate::backend::redis::connection::layout::Layout;
+use crate::backend::redis::connection::facts::layout::Layout;
+use crate::backend::redis::errors::class::is_cross_slot;
+use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::router::{Router, cluster_node_fault};
 use crate::backend::redis::server::Server;
 use crate::error::Fault;

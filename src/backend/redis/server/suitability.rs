@@ -5,8 +5,8 @@ use std::io;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::info::{Role, ServerInfo};
-use crate::backend::redis::connection::server_time::ClockError;
+use crate::backend::redis::connection::facts::info::{Role, ServerInfo};
+use crate::backend::redis::connection::facts::server_time::ClockError;
 use crate::backend::redis::server::Server;
 use crate::error::{Fault, RefusalReason};
 use crate::util::abbreviate::Abbreviated;

@@ -15,8 +15,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_split_by_migration;
-use crate::backend::redis::connection::failure::Failure;
+use crate::backend::redis::errors::class::is_split_by_migration;
+use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::{CallProgress, ScriptCall};

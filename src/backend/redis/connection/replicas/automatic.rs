@@ -16,16 +16,16 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::{is_loading, is_wait_on_a_replica};
-use crate::backend::redis::connection::info::{Replicas, ServerInfo};
-use crate::backend::redis::connection::layout::KnownLayout;
-use crate::backend::redis::connection::look::Answered;
+use crate::backend::redis::connection::facts::info::{Replicas, ServerInfo};
+use crate::backend::redis::connection::facts::layout::KnownLayout;
+use crate::backend::redis::connection::facts::look::Answered;
 use crate::backend::redis::connection::replicas::report::Reports;
 use crate::backend::redis::connection::replicas::state::{Answer, LookNeed, State, Step};
 use crate::backend::redis::connection::replicas::wait::{
     Outcome, RequiredReplicas, WaitResult, Waited,
 };
 use crate::backend::redis::connection::replicas::{Deadlines, Proof};
+use crate::backend::redis::errors::class::{is_loading, is_wait_on_a_replica};
 use crate::backend::timeout::pause_aware_sleep;
 use crate::error::{Fault, TooFewReplicas};
 use crate::telemetry::metrics::measurement::MissingReplicas;

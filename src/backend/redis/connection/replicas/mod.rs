@@ -17,7 +17,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::info::{Replicas, ServerInfo};
+use crate::backend::redis::connection::facts::info::{Replicas, ServerInfo};
 use crate::backend::redis::connection::replicas::automatic::Automatic;
 use crate::backend::redis::connection::replicas::forecast::Forecast;
 use crate::backend::redis::connection::replicas::state::LookNeed;

@@ -31,7 +31,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::backend::redis::connection::info::{MAX_INFO_AGE, Replicas};
+use crate::backend::redis::connection::facts::info::{MAX_INFO_AGE, Replicas};
 use crate::error::Fault;
 
 const VOUCHED_FOR: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 
-use crate::backend::redis::connection::info::Replicas;
+use crate::backend::redis::connection::facts::info::Replicas;
 use crate::backend::redis::connection::replicas::state::{Answer, LookNeed, State, Step};
 use crate::error::Fault;
 

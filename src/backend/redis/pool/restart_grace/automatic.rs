@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::backend::InGrace;
-use crate::backend::redis::connection::info::ServerInfo;
+use crate::backend::redis::connection::facts::info::ServerInfo;
 use crate::backend::redis::pool::restart_grace::{remaining_grace, report_grace};
 use crate::util::fork::PerProcess;
 

@@ -20,8 +20,8 @@ use tokio::time::Instant;
 
 use crate::backend::InGrace;
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::{is_forbidden, is_protocol_mismatch};
-use crate::backend::redis::connection::info::ServerInfo;
+use crate::backend::redis::connection::facts::info::ServerInfo;
+use crate::backend::redis::errors::class::{is_forbidden, is_protocol_mismatch};
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;

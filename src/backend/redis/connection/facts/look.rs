@@ -16,22 +16,22 @@ use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::{
+use crate::backend::redis::connection::facts::info::{MAX_INFO_AGE, ServerInfo, threads_defer};
+use crate::backend::redis::connection::facts::risks::RiskWarnings;
+use crate::backend::redis::connection::replicas::state::LookNeed;
+use crate::backend::redis::errors::class::{
     is_forbidden, is_loading, is_login_refused, is_rejection,
 };
-use crate::backend::redis::connection::info::{MAX_INFO_AGE, ServerInfo, threads_defer};
-use crate::backend::redis::connection::replicas::state::LookNeed;
-use crate::backend::redis::connection::risks::RiskWarnings;
 use crate::error::Fault;
 use crate::util::panic::catch_panic;
 use crate::util::task::spawn_boxed_on;
 
 /// Whether the server at an address answers a command that a protection depends on.
 #[derive(Default)]
-pub(super) struct Answered(AtomicBool);
+pub(crate) struct Answered(AtomicBool);
 
 impl Answered {
-    pub(super) fn set(&self) {
+    pub(crate) fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
@@ -41,7 +41,7 @@ impl Answered {
 
     /// Records an error, and returns `true` if we have to do without the command. An unknown error from
     /// a server that has answered before is an outage, such as a proxy's that has lost its server.
-    pub(super) fn on_error(&self, fault: &Fault) -> bool {
+    pub(crate) fn on_error(&self, fault: &Fault) -> bool {
         if is_forbidden(fault) {
             self.0.store(false, Ordering::Relaxed);
         }
@@ -69,7 +69,7 @@ impl Inspector {
 type Outcome = Arc<SetOnce<Result<(), Fault>>>;
 
 /// The looks of one connection.
-pub(super) struct Looks {
+pub(crate) struct Looks {
     inspector: Arc<Inspector>,
     /// The newest answer, and when it arrived. There is no time if the connection does not look.
     newest: Mutex<(Arc<ServerInfo>, Option<Instant>)>,
@@ -78,7 +78,7 @@ pub(super) struct Looks {
 }
 
 impl Looks {
-    pub(super) fn new(inspector: Arc<Inspector>) -> Self {
+    pub(crate) fn new(inspector: Arc<Inspector>) -> Self {
         Self {
             inspector,
             newest: Mutex::default(),

@@ -31,6 +31,6 @@ pub(super) fn latest_start(uptime: i64) -> u64 {
 }
 
 /// Returns the current time in microseconds, on the same scale as fencing tokens.
-pub(super) fn wall_clock() -> u64 {
+pub(crate) fn wall_clock() -> u64 {
     Fences::floor(1).first
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::data_age::wall_clock;
+use crate::backend::redis::connection::facts::data_age::wall_clock;
 use crate::types::options::CLOCK_TOLERANCE;
 
 /// The server's clock may be slower than ours by one part in this many. NTP slews by half as much.
@@ -13,7 +13,7 @@ const DRIFT_DIVISOR: u32 = 1000;
 
 /// A time that the server has reported.
 #[derive(Clone, Copy)]
-pub(super) struct ServerTime {
+pub(crate) struct ServerTime {
     micros: u64,
     received: Instant,
 }
@@ -61,7 +61,7 @@ impl Connection {
     }
 
     /// Returns a time that the server's clock will have reached by `instant`, in microseconds.
-    pub(super) fn server_time_by(&self, instant: Instant) -> Option<u128> {
+    pub(crate) fn server_time_by(&self, instant: Instant) -> Option<u128> {
         let ServerTime { micros, received } = (*self.server_time.lock())?;
         let span = instant.checked_duration_since(received)?;
         Some(u128::from(micros) + (span - span / DRIFT_DIVISOR).as_micros())

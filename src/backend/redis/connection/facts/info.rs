@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use redis::InfoDict;
 
-use crate::backend::redis::connection::data_age::latest_start;
-use crate::backend::redis::connection::server_time::ClockError;
+use crate::backend::redis::connection::facts::data_age::latest_start;
+use crate::backend::redis::connection::facts::server_time::ClockError;
 use crate::error::Fault;
 
 /// No grant relies on an older answer.
-pub(super) const MAX_INFO_AGE: Duration = Duration::from_secs(60);
+pub(crate) const MAX_INFO_AGE: Duration = Duration::from_secs(60);
 const RUN_ID_LENGTH: usize = 40;
 /// The role of a KeyDB server that replicates another server while it accepts writes itself.
 const ACTIVE_REPLICA: &str = "active-replica";
@@ -83,12 +83,12 @@ pub(crate) enum Replicas {
 }
 
 impl Replicas {
-    pub(super) fn is_listed(self) -> bool {
+    pub(crate) fn is_listed(self) -> bool {
         self == Self::Lagging || self.may_confirm()
     }
 
     /// Returns `true` if `WAIT` is worth trying.
-    pub(super) fn may_confirm(self) -> bool {
+    pub(crate) fn may_confirm(self) -> bool {
         matches!(self, Self::Online | Self::Probed { has_answered: true })
     }
 

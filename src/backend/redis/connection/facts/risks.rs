@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::backend::redis::connection::info::ServerInfo;
-use crate::backend::redis::connection::server_time::ClockError;
+use crate::backend::redis::connection::facts::info::ServerInfo;
+use crate::backend::redis::connection::facts::server_time::ClockError;
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
 

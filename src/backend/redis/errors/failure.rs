@@ -3,7 +3,7 @@
 
 use redis::{ErrorKind, RedisError, ServerErrorKind};
 
-use crate::backend::redis::connection::server_error::{ServerError, TemporaryState};
+use crate::backend::redis::errors::server_error::{ServerError, TemporaryState};
 use crate::error::Fault;
 
 /// The reason a command did not produce a usable reply.
@@ -22,7 +22,7 @@ pub(crate) enum Failure {
 
 impl Failure {
     /// Wraps a fault in the variant that matches its cause.
-    pub(super) fn classify(fault: Fault) -> Self {
+    pub(crate) fn classify(fault: Fault) -> Self {
         let Some(error) = fault.cause.downcast_ref::<RedisError>() else {
             return Self::Fault(fault);
         };

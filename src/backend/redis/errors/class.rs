@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use redis::{ErrorKind, RedisError, RetryMethod};
 
-use crate::backend::redis::connection::server_error::{
+use crate::backend::redis::errors::server_error::{
     Permission, ServerError, TemporaryState, affects_all_scripts, affects_all_writes,
     contains_words, lacks_permission_in_script, refusal_reason,
 };
@@ -295,7 +295,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::backend::redis::connection::server_error::is_forbidden_in_script;
+    use crate::backend::redis::errors::server_error::is_forbidden_in_script;
     use crate::util::dns::at_least_one;
 
     fn error(line: &str) -> RedisError {

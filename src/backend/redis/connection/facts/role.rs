@@ -6,8 +6,8 @@ use redis::Value;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::{is_forbidden, is_rejection};
-use crate::backend::redis::connection::info::Role;
+use crate::backend::redis::connection::facts::info::Role;
+use crate::backend::redis::errors::class::{is_forbidden, is_rejection};
 use crate::error::{Fault, RefusalReason};
 
 impl Connection {
