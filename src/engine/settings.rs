@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::backend::MIN_FIRST_CONNECT_TIMEOUT;
-use crate::backend::redis::pool::endpoint::AddressMap;
+use crate::backend::redis::dial::endpoint::AddressMap;
 use crate::config::credentials::Credentials;
 use crate::config::provider::Provider;
 use crate::config::safety::Safety;

@@ -22,6 +22,8 @@ const LAYERS: &[&str] = &[
     "backend/redis/server/",
     "backend/redis/router.rs",
     "backend/redis/pool/",
+    "backend/redis/dial/",
+    "backend/redis/restarts/",
     "backend/redis/connection/",
     "backend/redis/errors/",
     "backend/redis/script/",

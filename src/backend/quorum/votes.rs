@@ -16,7 +16,7 @@ use crate::backend::quorum::claim_state::{Vote, state_of};
 use crate::backend::quorum::majority::{Stragglers, nth_smallest_ttl};
 use crate::backend::quorum::repair::FIRST_REPAIR_DELAY;
 use crate::backend::quorum::server::QuorumServer;
-use crate::backend::redis::pool::distinct_servers::DuplicateServer;
+use crate::backend::redis::dial::distinct_servers::DuplicateServer;
 use crate::backend::server_health::Access;
 use crate::backend::timeout::pause_aware_timeout;
 use crate::backend::{Attempt, Claim, Fences, InGrace};

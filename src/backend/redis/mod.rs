@@ -6,8 +6,10 @@
 
 pub(crate) mod cluster;
 pub(crate) mod connection;
+pub(crate) mod dial;
 pub(crate) mod errors;
 pub(crate) mod pool;
+pub(crate) mod restarts;
 pub(crate) mod router;
 pub(crate) mod script;
 pub(crate) mod sentinel;

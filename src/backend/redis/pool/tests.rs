@@ -8,7 +8,8 @@ use tokio::net::TcpListener;
 use tokio::time::{advance, pause, resume, sleep, timeout};
 
 use super::*;
-use crate::backend::redis::pool::endpoint::FixedEndpoint;
+use crate::backend::redis::dial::endpoint::FixedEndpoint;
+use crate::backend::redis::dial::extra_attempts;
 use crate::backend::tests::NoopListener;
 use crate::util::dns::Resolver;
 

@@ -106,7 +106,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::backend::redis::pool::endpoint::FoundServer;
+use crate::backend::redis::dial::endpoint::FoundServer;
 use crate::backend::redis::sentinel::epoch::Epoch;
 
 /// After a failover, it is normal for a sentinel to report the old master for this long. Sentinels

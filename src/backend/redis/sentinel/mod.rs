@@ -46,10 +46,10 @@ use tokio::sync::{Notify, SetOnce};
 use tokio::time::{Instant, sleep};
 
 use crate::backend::fan_out::half_agree;
+use crate::backend::redis::dial::endpoint::{Endpoint, FoundServer, Monitors, with_same_tls};
+use crate::backend::redis::dial::lookups::Lookups;
+use crate::backend::redis::dial::settings::ConnectOptions;
 use crate::backend::redis::pool::Connections;
-use crate::backend::redis::pool::endpoint::{Endpoint, FoundServer, Monitors, with_same_tls};
-use crate::backend::redis::pool::lookups::Lookups;
-use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::sentinel::choice::{
     Action, Event, Master, MasterChoice, Reply, RoundKind,
 };

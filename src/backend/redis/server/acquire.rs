@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::batch::BatchOp;
-use crate::backend::redis::pool::distinct_servers::DuplicateServer;
+use crate::backend::redis::dial::distinct_servers::DuplicateServer;
 use crate::backend::redis::router::ConnectionChoice;
 use crate::backend::redis::script::{Argument, Script, ServerMode};
 use crate::backend::redis::server::Server;

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::backend::InGrace;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::facts::info::ServerInfo;
-use crate::backend::redis::pool::restart_grace::begin_once_loaded;
+use crate::backend::redis::restarts::begin_once_loaded;
 use crate::backend::redis::script::{Script, ServerMode};
 use crate::backend::redis::server::Server;
 use crate::error::Fault;

@@ -38,7 +38,7 @@ use std::time::Duration;
 use crate::backend::Claim;
 use crate::backend::redis::connection::facts::layout::Layout;
 use crate::backend::redis::connection::push::MissingPushes;
-use crate::backend::redis::pool::settings::ConnectOptions;
+use crate::backend::redis::dial::settings::ConnectOptions;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Scripts, ServerMode};
 use crate::backend::redis::server::in_doubt::InDoubtRequests;

@@ -6,7 +6,7 @@ use redis::ConnectionAddr;
 use tokio::time::Instant;
 
 use super::steps::{Named, Round, Step};
-use crate::backend::redis::pool::endpoint::FoundServer;
+use crate::backend::redis::dial::endpoint::FoundServer;
 use crate::backend::redis::sentinel::choice::{Action, Event, Master, MasterChoice, Reply};
 use crate::backend::redis::sentinel::epoch::Epoch;
 

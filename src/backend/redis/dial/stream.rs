@@ -10,17 +10,10 @@ use redis::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
+pub(crate) use crate::backend::redis::connection::transport::Dialled;
 use crate::backend::redis::errors::server_error::without_arguments;
 use crate::config::tls::Handshake;
 use crate::util::task::spawn_boxed;
-
-/// An open redis-rs connection.
-pub(crate) struct Dialled {
-    pub(crate) stream: MultiplexedConnection,
-    /// The task that drives the connection, or `None` if redis-rs spawned its own. The connection
-    /// closes when the task ends.
-    pub(crate) driver: Option<AbortOnDropHandle<()>>,
-}
 
 /// Opens a connection for requests. `addresses` are those of the host in `info`.
 pub(crate) async fn connect(

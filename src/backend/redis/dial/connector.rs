@@ -45,24 +45,25 @@ use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::dial::connect;
 use crate::backend::redis::connection::facts::look::Inspector;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
 use crate::backend::redis::connection::push::{MissingPush, PushReceiver, PushWarnings};
 use crate::backend::redis::connection::replicas::ReplicaWait;
 use crate::backend::redis::connection::replicas::automatic::Masters;
+use crate::backend::redis::dial::auth::{explain_missing_colon, log_in};
+use crate::backend::redis::dial::endpoint::{self, Endpoint};
+use crate::backend::redis::dial::extra_attempts;
+use crate::backend::redis::dial::lookups::Lookups;
+use crate::backend::redis::dial::scheme;
+use crate::backend::redis::dial::settings::{ConnectOptions, await_provider};
+use crate::backend::redis::dial::stream::connect;
+use crate::backend::redis::dial::subscribe::Publish;
 use crate::backend::redis::errors::class::{
     Resp3Refusal, fault_of, is_login_refused, is_not_resp, is_permanent_connect_error,
     is_protocol_mismatch,
 };
 use crate::backend::redis::errors::server_error::ServerError;
-use crate::backend::redis::pool::auth::{explain_missing_colon, log_in};
-use crate::backend::redis::pool::endpoint::{self, Endpoint};
-use crate::backend::redis::pool::lookups::Lookups;
-use crate::backend::redis::pool::settings::{ConnectOptions, await_provider};
-use crate::backend::redis::pool::subscribe::Publish;
-use crate::backend::redis::pool::{extra_attempts, scheme};
 use crate::backend::{MIN_FIRST_CONNECT_TIMEOUT, PushListener};
 use crate::config::tls::Handshake;
 use crate::error::Fault;
@@ -96,10 +97,10 @@ pub(crate) struct Connector {
     info: ConnectionInfo,
     pub(crate) endpoint: Box<dyn Endpoint>,
     /// The server's name, for messages. If the server can change, this is the initial name.
-    pub(super) server: Arc<str>,
+    pub(crate) server: Arc<str>,
     pub(crate) listener: Arc<dyn PushListener>,
-    pub(super) options: ConnectOptions,
-    pub(super) lookups: Lookups,
+    pub(crate) options: ConnectOptions,
+    pub(crate) lookups: Lookups,
     /// An attempt that takes longer than this, not counting slow lookups, is probably hanging. This
     /// is `None` until the first successful connection.
     hang_threshold: Mutex<Option<Duration>>,
@@ -156,7 +157,7 @@ pub(super) enum SubscribeOutcome {
 }
 
 impl Connector {
-    pub(super) fn new(
+    pub(crate) fn new(
         info: ConnectionInfo,
         endpoint: Box<dyn Endpoint>,
         listener: Arc<dyn PushListener>,
@@ -198,7 +199,7 @@ impl Connector {
     }
 
     /// Returns the name of the server currently in use, for messages.
-    pub(super) fn current_server(&self) -> Arc<str> {
+    pub(crate) fn current_server(&self) -> Arc<str> {
         let current = self.endpoint.current_server();
         current.unwrap_or_else(|| Arc::clone(&self.server))
     }
@@ -210,22 +211,22 @@ impl Connector {
     }
 
     /// Returns `true` if the address came from Sentinel or a cluster, rather than from the user.
-    pub(super) fn is_announced(&self) -> bool {
+    pub(crate) fn is_announced(&self) -> bool {
         self.endpoint.announced_by().is_some()
     }
 
     /// Returns `true` if the connection goes to the server that should currently be used.
-    pub(super) fn is_current(&self, connection: &Connection) -> bool {
+    pub(crate) fn is_current(&self, connection: &Connection) -> bool {
         self.endpoint.is_current(connection.server())
     }
 
     /// Returns the timeout for connecting, not counting slow lookups.
-    pub(super) fn timeout(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         self.options.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT)
     }
 
     /// Returns how long DNS delays a connection if each lookup is as fast as it has ever been.
-    pub(super) fn shortest_dns_delay(&self) -> Duration {
+    pub(crate) fn shortest_dns_delay(&self) -> Duration {
         // One sentinel is enough to find the master.
         let sentinels = self.endpoint.lookups().into_iter();
         let finding = sentinels.filter_map(Lookups::shortest_delay).min();
@@ -233,7 +234,7 @@ impl Connector {
     }
 
     /// Opens a connection that is driven by the current runtime.
-    pub(super) async fn open(&self) -> Result<Connection, Fault> {
+    pub(crate) async fn open(&self) -> Result<Connection, Fault> {
         let began = Instant::now();
         let limit = self.timeout();
         let mut pause = self
@@ -528,7 +529,7 @@ impl Connector {
     }
 
     /// Returns the fault for a connection that did not open in time.
-    pub(super) fn timeout_fault(&self, server: &Arc<str>) -> Fault {
+    pub(crate) fn timeout_fault(&self, server: &Arc<str>) -> Fault {
         let text = if self.had_foreign_answer.load(Ordering::Relaxed) {
             "no connection in time, and an earlier answer was not in the Redis protocol"
         } else {

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::backend::BackendFuture;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::health::Health;
-use crate::backend::redis::pool::endpoint::Endpoint;
+use crate::backend::redis::dial::endpoint::Endpoint;
 use crate::error::Fault;
 
 /// The error for a quorum member that turns out to be the same server as another member.

@@ -10,8 +10,8 @@ use crate::backend::redis::connection::replicas::Setting;
 use crate::backend::redis::connection::replicas::automatic::{Automatic, Witness};
 use crate::backend::redis::connection::replicas::state::Answer;
 use crate::backend::redis::connection::replicas::wait::RequiredReplicas;
+use crate::backend::redis::dial::connector::Connector;
 use crate::backend::redis::errors::class::is_protocol_mismatch;
-use crate::backend::redis::pool::connector::Connector;
 use crate::error::Fault;
 
 impl Connector {

@@ -8,8 +8,8 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
 use crate::backend::redis::connection::facts::layout::KnownLayout;
-use crate::backend::redis::pool::endpoint::{AddressMap, Endpoint};
-use crate::backend::redis::pool::restart_grace::RestartGrace;
+use crate::backend::redis::dial::endpoint::{AddressMap, Endpoint};
+use crate::backend::redis::restarts::RestartGrace;
 use crate::config::credentials::Credentials;
 use crate::config::provider::Provider;
 use crate::config::tls::Tls;

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::backend::BackendFuture;
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::pool::lookups::Lookups;
+use crate::backend::redis::dial::lookups::Lookups;
 use crate::util::panic::catch_panic;
 
 /// Chooses the server to connect to. The server can change, for example after a failover.

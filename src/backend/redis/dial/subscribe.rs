@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::push::MissingPush;
+use crate::backend::redis::dial::connector::{Connector, SubscribeOutcome, new_channel};
 use crate::backend::redis::errors::class::{is_hello_forbidden, is_out_of_memory, is_rejection};
 use crate::backend::redis::errors::failure::Failure;
-use crate::backend::redis::pool::connector::{Connector, SubscribeOutcome, new_channel};
 use crate::backend::timeout::pause_aware_timeout;
 use crate::error::Fault;
 

@@ -1,0 +1,16 @@
+//! Opens a connection to a server.
+//!
+//! The [`connector`] asks its [`endpoint`] where to connect, resolves that with [`lookups`], opens a
+//! [`stream`], logs in ([`auth`]) and enables pushes ([`subscribe`]).
+
+pub(crate) mod auth;
+pub(crate) mod connector;
+pub(crate) mod distinct_servers;
+pub(crate) mod endpoint;
+pub(crate) mod extra_attempts;
+pub(crate) mod lookups;
+pub(crate) mod scheme;
+pub(crate) mod settings;
+pub(crate) mod stream;
+mod subscribe;
+mod witness;
