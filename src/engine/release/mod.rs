@@ -11,7 +11,7 @@
 //! | | `send_queued` | drains the queue in rounds, on the watchdog's thread |
 //! | | `send_with_retries` | sends a round, and retries until the keys have expired |
 //! | this file | [`Release::send`] | makes one attempt, using `Backend::release` |
-//! | `backend/redis/server/release.rs` | `release_one` | runs `release.lua`, which deletes the key if it has our value |
+//! | `backend/redis/server/operations/release.rs` | `release_one` | runs `release.lua`, which deletes the key if it has our value |
 //!
 //! If a round contains several mutexes, they are sent together using `release_many` and
 //! `batch.lua`.

@@ -1,35 +1,17 @@
 //! Defines `Server`, which stores locks on a single Redis server or on the masters of a cluster.
 //!
-//! `backend.rs` dispatches each `Backend` method to the module for that operation. That module
-//! builds the script's arguments, sends the script through `call.rs`, and interprets the reply.
+//! `backend.rs` dispatches each `Backend` method to its file in `operations/`, which sends a script through
+//! `call.rs`. `checks/` decides whether the server may grant locks at all.
 
-mod acl;
-mod acquire;
 mod backend;
 mod batch;
 pub(crate) mod call;
-mod commit;
-mod connect;
+mod checks;
 mod failover;
-mod granting;
-mod holders;
 mod in_doubt;
-mod list;
 mod masters;
-mod multi_key;
-mod name_conflicts;
-mod patient;
-mod queue;
-mod release;
-mod renew;
-mod replicas;
+mod operations;
 mod reply;
-mod shards;
-mod slots;
-mod suitability;
-mod transfer;
-mod watch;
-mod weights;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::script::{Script, ServerMode};
 use crate::backend::redis::server::Server;
-use crate::backend::redis::server::holders::parse_holders;
+use crate::backend::redis::server::operations::holders::parse_holders;
 use crate::backend::redis::server::reply::Reply;
 use crate::error::Fault;
 use crate::types::key::Key;

@@ -16,7 +16,7 @@ use crate::error::Fault;
 impl Server {
     /// Connects from both the current runtime and the watchdog's runtime, and runs the checks
     /// unless they have already passed.
-    pub(super) async fn connect(&self, watchdog: &Handle, timeout: Duration) -> Result<(), Fault> {
+    pub(crate) async fn connect(&self, watchdog: &Handle, timeout: Duration) -> Result<(), Fault> {
         let deadline = Instant::now() + timeout;
         self.options.watchdog.get_or_init(|| watchdog.clone());
         self.router.connect(watchdog, deadline).await?;

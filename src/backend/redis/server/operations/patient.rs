@@ -16,7 +16,7 @@ use crate::error::Fault;
 use crate::types::kind::Kind;
 
 impl Server {
-    pub(super) async fn renew_one_patiently(
+    pub(crate) async fn renew_one_patiently(
         &self,
         patient: &PatientClaim,
         timeout: Duration,
@@ -33,7 +33,7 @@ impl Server {
     }
 
     /// Renews claims that can share a request.
-    pub(super) async fn renew_group_patiently(
+    pub(crate) async fn renew_group_patiently(
         &self,
         group: &[PatientClaim],
         timeout: Duration,
@@ -73,7 +73,7 @@ impl Server {
 
 /// Fails if the request must not be sent because of one of its claims (M2). The fault is permanent,
 /// so that the other claims are then renewed individually (M4).
-pub(super) fn ensure_wanted(group: &[PatientClaim], connection: &Connection) -> Result<(), Fault> {
+pub(crate) fn ensure_wanted(group: &[PatientClaim], connection: &Connection) -> Result<(), Fault> {
     if group.iter().all(PatientClaim::is_wanted) {
         return Ok(());
     }

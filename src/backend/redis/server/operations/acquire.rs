@@ -28,7 +28,7 @@ const BAD_COUNTER: i64 = 3;
 const GRANT_LOST: i64 = 4;
 
 impl Server {
-    pub(super) async fn acquire_mutex(
+    pub(crate) async fn acquire_mutex(
         &self,
         claim: &Arc<Claim>,
         fences: Fences,
@@ -81,7 +81,7 @@ impl Server {
         Ok(attempt)
     }
 
-    pub(super) async fn acquire_shared(
+    pub(crate) async fn acquire_shared(
         &self,
         claim: &Arc<Claim>,
         demand: Demand,

@@ -20,7 +20,7 @@ use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::{CallProgress, ScriptCall};
-use crate::backend::redis::server::renew::{count_renewal, renewal_status};
+use crate::backend::redis::server::operations::renew::{count_renewal, renewal_status};
 use crate::backend::redis::server::reply::Reply;
 use crate::backend::{Claim, LeaseStatus, PatientClaim};
 use crate::error::{Fault, LostReason};
@@ -73,7 +73,7 @@ impl Server {
     ///
     /// The weight is checked in a separate request first. A retried downgrade could not tell
     /// whether the weight was lost or was removed by its own first attempt.
-    pub(super) async fn downgrade(
+    pub(crate) async fn downgrade(
         &self,
         claim: &Arc<Claim>,
         timeout: Duration,

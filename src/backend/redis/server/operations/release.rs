@@ -30,7 +30,7 @@ const MAX_SURPLUS: Duration = Duration::from_secs(60 * 60);
 
 impl Server {
     /// Releases a lock, making it available immediately.
-    pub(super) async fn release_one(
+    pub(crate) async fn release_one(
         &self,
         claim: &Arc<Claim>,
         timeout: Duration,
@@ -77,7 +77,7 @@ impl Server {
 
     /// Returns `true` if `batch.lua` can fully release this claim. The same rule applies to claims
     /// that are released in one call and to those that a connection collects from several calls.
-    pub(super) fn fits_in_batch(&self, claim: &Claim) -> bool {
+    pub(crate) fn fits_in_batch(&self, claim: &Claim) -> bool {
         claim.kind == Kind::Mutex
             && !claim.has_waited()
             && !claim.has_failed_in_batch()
@@ -87,7 +87,7 @@ impl Server {
 
     /// Releases a lock but keeps it taken for another `min_hold_millis`. Also removes the claim
     /// from the queue.
-    pub(super) async fn release_with_min_hold(
+    pub(crate) async fn release_with_min_hold(
         &self,
         claim: &Arc<Claim>,
         min_hold_millis: u64,
@@ -122,7 +122,7 @@ impl Server {
     }
 
     /// Removes the claim from the queue, and releases the lock if the claim holds it.
-    pub(super) async fn leave_one(
+    pub(crate) async fn leave_one(
         &self,
         claim: &Arc<Claim>,
         timeout: Duration,
@@ -148,7 +148,7 @@ impl Server {
     ///
     /// The release is sent on the same connection as that request, so it is guaranteed to run after
     /// it. Reserved fencing tokens are not given back.
-    pub(super) fn release_in_doubt_on(
+    pub(crate) fn release_in_doubt_on(
         &self,
         connection: Arc<Connection>,
         claim: &Arc<Claim>,
@@ -181,7 +181,7 @@ impl Server {
 
     /// Returns how many milliseconds the lock has to stay taken if it is released now. Returns
     /// `None` if it can be freed immediately, which is always the case if it was never held (P10).
-    pub(super) fn min_hold_millis(&self, claim: &Claim) -> Option<u64> {
+    pub(crate) fn min_hold_millis(&self, claim: &Claim) -> Option<u64> {
         let rest = claim.min_hold_left(self.clock.now())?;
         // Round up, so that the lock is not freed too early.
         u64::try_from(rest.as_nanos().div_ceil(1_000_000)).ok()

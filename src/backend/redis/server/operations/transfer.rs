@@ -25,7 +25,7 @@ const BAD_COUNTER: i64 = 3;
 
 impl Server {
     /// Extends the lease and reserves `fences`, unless the lock is passed on to another process.
-    pub(super) async fn keep(
+    pub(crate) async fn keep(
         &self,
         claim: &Claim,
         fences: Fences,
@@ -62,7 +62,7 @@ impl Server {
     }
 
     /// Transfers the lock from the holder whose value is `from` to `claim`.
-    pub(super) async fn adopt(
+    pub(crate) async fn adopt(
         &self,
         claim: &Arc<Claim>,
         from: &str,

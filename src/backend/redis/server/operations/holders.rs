@@ -15,7 +15,7 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 
 impl Server {
-    pub(super) async fn holders(
+    pub(crate) async fn holders(
         &self,
         key: &Arc<Key>,
         kind: Kind,
@@ -38,7 +38,7 @@ impl Server {
     }
 
     /// Releases the lock by force, no matter who holds it. Returns `true` if it had any holders.
-    pub(super) async fn force_release(
+    pub(crate) async fn force_release(
         &self,
         key: &Key,
         kind: Kind,
@@ -56,7 +56,7 @@ impl Server {
 
     /// Releases the lock by force from the holders with the given owner label. Returns `true` if
     /// there were any.
-    pub(super) async fn force_release_owner(
+    pub(crate) async fn force_release_owner(
         &self,
         key: &Arc<Key>,
         kind: Kind,

@@ -10,14 +10,14 @@ use crate::backend::redis::router::ConnectionChoice;
 use crate::backend::redis::script::Script;
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::{CallProgress, ScriptCall};
-use crate::backend::redis::server::holders::parse_holders;
+use crate::backend::redis::server::operations::holders::parse_holders;
 use crate::backend::reply::WatchReply;
 use crate::error::Fault;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 
 impl Server {
-    pub(super) async fn watch(
+    pub(crate) async fn watch(
         &self,
         key: &Arc<Key>,
         kind: Kind,
@@ -55,7 +55,7 @@ impl Server {
         })
     }
 
-    pub(super) async fn unwatch(
+    pub(crate) async fn unwatch(
         &self,
         key: &Key,
         kind: Kind,

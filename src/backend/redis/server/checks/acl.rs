@@ -118,7 +118,7 @@ fn missing_commands(reply: &Value) -> Vec<String> {
 
 /// If a call failed because the user cannot access a key, finds out which keys are affected, since
 /// the server's error does not say. Any other failure is returned unchanged.
-pub(super) async fn explain_forbidden_keys(
+pub(crate) async fn explain_forbidden_keys(
     connection: &Connection,
     keys: &[&str],
     failure: Failure,

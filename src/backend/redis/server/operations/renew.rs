@@ -30,12 +30,12 @@ const UNREADABLE: i64 = -4;
 
 impl Server {
     /// Returns a value that is the same for claims that can be renewed in one request.
-    pub(super) fn renewal_group(&self, claim: &Claim) -> Option<impl Ord + use<>> {
+    pub(crate) fn renewal_group(&self, claim: &Claim) -> Option<impl Ord + use<>> {
         Some((self.slot(&claim.key)?, claim.kind == Kind::Mutex))
     }
 
     /// Renews the claims of one [`renewal_group`](Self::renewal_group).
-    pub(super) async fn renew_group(
+    pub(crate) async fn renew_group(
         &self,
         claims: &[Arc<Claim>],
         patient: Option<&[PatientClaim]>,
@@ -48,7 +48,7 @@ impl Server {
     }
 
     /// Extends the TTL of a mutex's key if it still holds the claim's value.
-    pub(super) async fn renew_mutex(
+    pub(crate) async fn renew_mutex(
         &self,
         claim: &Arc<Claim>,
         listen: Listen,
@@ -104,7 +104,7 @@ impl Server {
         Ok(statuses.collect())
     }
 
-    pub(super) async fn renew_one_shared(
+    pub(crate) async fn renew_one_shared(
         &self,
         claim: &Arc<Claim>,
         patient: Option<&[PatientClaim]>,
@@ -182,7 +182,7 @@ impl Server {
     }
 
     /// Checks whether a mutex's key still holds the claim's value, and for how much longer.
-    pub(super) async fn check_mutex(
+    pub(crate) async fn check_mutex(
         &self,
         claim: &Arc<Claim>,
         timeout: Duration,
@@ -224,7 +224,7 @@ impl Server {
     }
 
     /// Checks whether a claim still holds its shared lock, and for how much longer.
-    pub(super) async fn check_shared(
+    pub(crate) async fn check_shared(
         &self,
         claim: &Arc<Claim>,
         timeout: Duration,

@@ -51,7 +51,7 @@ const EXPIRED: i64 = 6;
 
 impl Server {
     /// Runs the commands in a pipeline if we still hold all of the locks.
-    pub(super) async fn commit(
+    pub(crate) async fn commit(
         &self,
         claims: &[Arc<Claim>],
         pipeline: &Pipeline,

@@ -29,7 +29,7 @@ const GRANT_LOST: i64 = 4;
 
 impl Server {
     /// Adds the claim to the queue, or keeps its place if it is already there.
-    pub(super) async fn enqueue(
+    pub(crate) async fn enqueue(
         &self,
         claim: &Arc<Claim>,
         place: Option<&InheritedPlace>,

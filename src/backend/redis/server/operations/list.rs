@@ -16,8 +16,8 @@ use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;
-use crate::backend::redis::server::holders::parse_holders;
 use crate::backend::redis::server::masters::ConnectedMaster;
+use crate::backend::redis::server::operations::holders::parse_holders;
 use crate::backend::{LIST_BATCH_SIZE, Listing};
 use crate::error::{Fault, RefusalReason};
 use crate::types::holder::Holders;
@@ -34,7 +34,7 @@ const FIRST_CURSOR: &str = "0";
 
 impl Server {
     /// Returns the locks whose keys start with `prefix`. `timeout` applies to each request.
-    pub(super) async fn list(&self, prefix: &str, timeout: Duration) -> Result<Listing, Fault> {
+    pub(crate) async fn list(&self, prefix: &str, timeout: Duration) -> Result<Listing, Fault> {
         self.ensure_up_to_date(prefix, timeout).await?;
         // In a cluster, failovers and slot migrations are routine and should have finished by the
         // next scan.

@@ -11,7 +11,7 @@ use crate::backend::redis::connection::batch::keys_by_type;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
-use crate::backend::redis::server::release::release_outcome;
+use crate::backend::redis::server::operations::release::release_outcome;
 use crate::backend::redis::server::reply::Reply;
 use crate::backend::reply::MultiKeyReply;
 use crate::backend::{Claim, Freed, IfTaken};
@@ -37,7 +37,7 @@ impl Server {
         }
     }
 
-    pub(super) async fn acquire_all(
+    pub(crate) async fn acquire_all(
         &self,
         claims: &[Arc<Claim>],
         floor: u64,
@@ -83,7 +83,7 @@ impl Server {
     /// Releases several mutexes. The result is `None` for each one that was not freed, which then
     /// needs its own request, because some proxies route a script by its first key to a server that
     /// does not have the others.
-    pub(super) async fn release_many(
+    pub(crate) async fn release_many(
         &self,
         claims: &[Arc<Claim>],
         timeout: Duration,
@@ -114,7 +114,7 @@ impl Server {
 
     /// Raises the counters of several locks to their common fencing token. Returns `false` if we no
     /// longer hold one of the locks.
-    pub(super) async fn raise_many(
+    pub(crate) async fn raise_many(
         &self,
         claims: &[Arc<Claim>],
         fence: u64,

@@ -14,7 +14,7 @@ impl Server {
     ///
     /// This checks the lock first and ignores the result, because `WAIT` alone would not detect
     /// that the server is no longer the key's master.
-    pub(super) async fn wait_for_replicas(
+    pub(crate) async fn wait_for_replicas(
         &self,
         claim: &Claim,
         timeout: Duration,

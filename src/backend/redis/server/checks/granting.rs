@@ -26,7 +26,7 @@ impl Server {
     /// demoted. Its callers can therefore keep waiting until the period ends.
     ///
     /// Returns how long a look has taken. Add that to the deadline, or the script times out on a slow link.
-    pub(super) async fn ensure_may_send(
+    pub(crate) async fn ensure_may_send(
         &self,
         script: Script,
         connection: &Arc<Connection>,
@@ -74,7 +74,7 @@ impl Server {
 
     /// Waits out the default grace period of the masters that the current runtime is connected to.
     /// Fails if one of them is unsuitable.
-    pub(super) async fn wait_until_usable(&self, timeout: Duration) -> Result<(), Fault> {
+    pub(crate) async fn wait_until_usable(&self, timeout: Duration) -> Result<(), Fault> {
         let deadline = Instant::now() + timeout;
         let mut end = None;
         for connection in self.router.connected_masters(deadline).await? {

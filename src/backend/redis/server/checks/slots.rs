@@ -21,7 +21,7 @@ impl Server {
     ///
     /// Fails if a single-server locker is connected to one of several cluster masters, which owns
     /// only some of the keys.
-    pub(super) async fn check_slots(
+    pub(crate) async fn check_slots(
         &self,
         connection: &Connection,
         deadline: Instant,
@@ -67,7 +67,7 @@ impl Server {
     ///
     /// Fails if Redis Cluster would put all of these keys in one slot, which means that the server
     /// hashes keys differently.
-    pub(super) fn on_cross_slot_error(
+    pub(crate) fn on_cross_slot_error(
         &self,
         connection: &Connection,
         keys: &[&str],
