@@ -23,7 +23,7 @@ use crate::acquire::{acquire, acquire_all};
 use crate::backend::Feature;
 use crate::backend::MAX_LISTED_WAITERS;
 use crate::engine::{CoreHandle, OwnedLock};
-use crate::error::{Error, Fault};
+use crate::error::Error;
 use crate::guard::LockGuard;
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
@@ -460,7 +460,7 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     pub async fn force_release(&self) -> Result<bool, Error> {
-        self.force_release_keys().await
+        self.force_release_keys(None).await
     }
 
     /// Forcibly releases the lock, but only for holders with the given [owner
@@ -496,7 +496,7 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     pub async fn force_release_owner(&self, owner: &str) -> Result<bool, Error> {
-        self.force_release_keys_of(owner).await
+        self.force_release_keys(Some(owner)).await
     }
 
     /// Returns the lock's key, including the locker's prefix. If the lock covers [several
@@ -885,36 +885,25 @@ impl Lock {
         })
     }
 
-    /// Forcibly releases every key. Returns `true` if any of them had a holder.
-    fn force_release_keys(&self) -> BoxFuture<'_, Result<bool, Error>> {
+    /// Forcibly releases every key, or those that `owner` holds. Returns `true` if any was held.
+    fn force_release_keys<'a>(
+        &'a self,
+        owner: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<bool, Error>> {
         Box::pin(async move {
             consume_budget().await;
             self.checked_options()?;
+            if let Some(owner) = owner {
+                Owner::new(owner.to_owned()).check()?;
+            }
             let keys = self.all_keys().iter();
-            let requests = keys.map(|key| self.handle.force_release(key, self.kind));
-            self.was_any_held(join_all(requests).await)
+            let requests = keys.map(|key| self.handle.force_release(key, self.kind, owner));
+            let mut was_held = false;
+            for (key, reply) in self.all_keys().iter().zip(join_all(requests).await) {
+                was_held |= reply.map_err(|fault| fault.into_error(Some(key.name())))?;
+            }
+            Ok(was_held)
         })
-    }
-
-    /// Forcibly releases every key that `owner` holds. Returns `true` if there was any.
-    fn force_release_keys_of<'a>(&'a self, owner: &'a str) -> BoxFuture<'a, Result<bool, Error>> {
-        Box::pin(async move {
-            consume_budget().await;
-            self.checked_options()?;
-            Owner::new(owner.to_owned()).check()?;
-            let keys = self.all_keys().iter();
-            let requests = keys.map(|key| self.handle.force_release_owner(key, self.kind, owner));
-            self.was_any_held(join_all(requests).await)
-        })
-    }
-
-    /// Combines the per-key replies to a forced release.
-    fn was_any_held(&self, replies: Vec<Result<bool, Fault>>) -> Result<bool, Error> {
-        let mut was_held = false;
-        for (key, reply) in self.all_keys().iter().zip(replies) {
-            was_held |= reply.map_err(|fault| fault.into_error(Some(key.name())))?;
-        }
-        Ok(was_held)
     }
 
     /// Checks that the lock is usable, and returns its validated options.

@@ -27,7 +27,7 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_nothing() {
             f.store
                 .next([InjectedFault::RunThenHang, InjectedFault::YieldOnce]);
             f.store
-                .force_release(&f.key, Kind::Mutex, TIMEOUT)
+                .force_release(&f.key, Kind::Mutex, None, TIMEOUT)
                 .await
                 .unwrap();
         };

@@ -68,7 +68,12 @@ async fn p13_a_waiter_asks_again_if_its_handed_over_lease_ends_before_it_is_poll
         assert!(Arc::ptr_eq(&handed_over[0].claim, &claim));
 
         if is_force_released {
-            assert!(f.core.force_release(&f.key, Kind::Mutex).await.unwrap());
+            assert!(
+                f.core
+                    .force_release(&f.key, Kind::Mutex, None)
+                    .await
+                    .unwrap()
+            );
         } else {
             sleep(20 * MOMENT).await;
         }

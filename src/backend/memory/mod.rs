@@ -302,20 +302,14 @@ impl Backend for Memory {
     fn force_release<'a>(
         &'a self,
         key: &'a Arc<Key>,
-        _kind: Kind,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
-        self.request(key, timeout, |key| Ok(key.remove()))
-    }
-
-    fn force_release_owner<'a>(
-        &'a self,
-        key: &'a Arc<Key>,
         kind: Kind,
-        owner: &'a str,
+        owner: Option<&'a str>,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        self.request(key, timeout, |key| key.remove_owner(kind, owner))
+        self.request(key, timeout, |key| match owner {
+            None => Ok(key.remove()),
+            Some(owner) => key.remove_owner(kind, owner),
+        })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {

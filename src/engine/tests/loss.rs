@@ -94,7 +94,10 @@ async fn p4_renew_returns_a_loss_that_the_watchdog_has_not_reported_yet() {
     let taken = f.core.table.refused(&lock.held, Requester::Watchdog);
     assert!(taken.is_some() && !lock.lease().is_lost());
     let key = key_of("k");
-    f.store.force_release(&key, Kind::Mutex, TTL).await.unwrap();
+    f.store
+        .force_release(&key, Kind::Mutex, None, TTL)
+        .await
+        .unwrap();
     let renewed = lock.renew().await;
     assert_matches!(renewed, Err(Error::Lost(_)));
 }

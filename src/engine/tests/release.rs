@@ -213,7 +213,10 @@ async fn a_lease_that_ends_after_its_release_began_is_not_lost() {
 async fn p5_a_release_reports_a_loss_even_if_the_locker_closes_concurrently() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
-    let removed = f.store.force_release(&key_of("k"), Kind::Mutex, TTL).await;
+    let removed = f
+        .store
+        .force_release(&key_of("k"), Kind::Mutex, None, TTL)
+        .await;
     assert!(removed.unwrap());
     f.store.next([InjectedFault::YieldOnce]);
     let mut release = std::pin::pin!(lock.release());

@@ -93,7 +93,10 @@ async fn p4_a_new_lease_is_checked_before_its_first_renewal() {
     sleep(FIRST_CHECK / 2).await;
     assert_eq!(f.store.checks(), 0);
     // Remove the key without a notification.
-    f.store.force_release(&key, Kind::Mutex, TTL).await.unwrap();
+    f.store
+        .force_release(&key, Kind::Mutex, None, TTL)
+        .await
+        .unwrap();
     sleep(FIRST_CHECK).await;
     assert_eq!((f.store.checks(), f.store.renewals()), (1, 0));
     assert!(lock.lease().token().is_cancelled());
@@ -111,7 +114,7 @@ async fn p4_a_key_change_triggers_an_immediate_check_but_no_renewal() {
     assert!(!lease.is_lost());
     assert!(
         f.store
-            .force_release(&key_of("k"), Kind::Mutex, TTL)
+            .force_release(&key_of("k"), Kind::Mutex, None, TTL)
             .await
             .unwrap()
     );

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | the deadline passes | [`LockerCore::expire`] |
 //! | the reply to a renewal, a check or a commit says that the key is not ours | [`LockerCore::lose`] |
-//! | this locker force-releases the key | [`LockerCore::force_release`], [`LockerCore::force_release_owner`] |
+//! | this locker force-releases the key | [`LockerCore::force_release`] |
 //! | the holder's release does not find its key | [`LockerCore::check_loss`] |
 //! | the locker is closed | `close.rs` |
 //!
@@ -59,47 +59,27 @@ impl LockerCore {
         self.report_lost(held);
     }
 
-    /// Takes a key away from all of its holders, and returns whether there were any. When this
-    /// returns `Ok`, this locker's guards on the key are lost and their turns have ended.
-    pub(crate) async fn force_release(&self, key: &Arc<Key>, kind: Kind) -> Result<bool, Fault> {
-        // Read the leases first, because a lease that is granted after the request may belong to
-        // the next holder.
-        let leases = self.table.leases_on(key);
-        let timeout = self.settings.command_timeout;
-        let reply = self.backend.force_release(key, kind, timeout).await;
-        self.end_force_released_leases(key, &leases, reply).await
-    }
-
-    /// Like [`force_release`](Self::force_release), but only affects holders with the given owner
-    /// label.
-    pub(crate) async fn force_release_owner(
+    /// Takes a key away from all of its holders, or from those with the label `owner`, and returns
+    /// whether there were any. When this returns `Ok`, this locker's guards among them are lost and
+    /// their turns have ended.
+    pub(crate) async fn force_release(
         &self,
         key: &Arc<Key>,
         kind: Kind,
-        owner: &str,
+        owner: Option<&str>,
     ) -> Result<bool, Fault> {
+        // Read the leases first, because a lease that is granted after the request may belong to
+        // the next holder.
         let mut leases = self.table.leases_on(key);
-        leases.retain(|held| held.claim.owner() == owner);
+        leases.retain(|held| owner.is_none_or(|owner| held.claim.owner() == owner));
         let timeout = self.settings.command_timeout;
-        let request = self.backend.force_release_owner(key, kind, owner, timeout);
-        self.end_force_released_leases(key, &leases, request.await)
-            .await
-    }
-
-    /// Ends the leases that a forced release took away, unless `reply` is a fault. Returns the
-    /// reply.
-    async fn end_force_released_leases(
-        &self,
-        key: &Key,
-        leases: &[LeaseRef],
-        reply: Result<bool, Fault>,
-    ) -> Result<bool, Fault> {
+        let reply = self.backend.force_release(key, kind, owner, timeout).await;
         // The server does not notify us of our own changes, so do it here. This wakes the waiters,
         // and triggers a check of any lease that was granted in the meantime or removed by a
         // request that ran despite failing.
         self.table.changed(key.name());
         let was_held = reply?;
-        for held in leases {
+        for held in &leases {
             let reason = match held.claim.kind {
                 // The reason is `Stolen` if the mutex went to a waiter, and only the store knows
                 // whether it did.

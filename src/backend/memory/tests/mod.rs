@@ -398,7 +398,7 @@ fn a_waiter_is_refused_once_the_key_holds_another_kind_of_lock() {
     f.clock
         .advance(reader.waiter_ttl() - Duration::from_millis(1));
     // The reader is granted the lock, the grant expires, and the key becomes a semaphore.
-    now(f.memory.force_release(&f.key, Kind::Writer, NOW)).unwrap();
+    now(f.memory.force_release(&f.key, Kind::Writer, None, NOW)).unwrap();
     f.assert_granted(&[&reader]);
     assert_eq!(f.release(&writer), Freed::NotOurs);
     f.clock.advance(Duration::from_millis(1));
@@ -412,14 +412,14 @@ fn force_release_grants_the_lock_to_all_waiters_that_fit() {
     let f = Fixture::new();
     let holder = f.holder(Kind::Writer);
     let readers = [f.waiter(Kind::Reader), f.waiter(Kind::Reader)];
-    assert!(now(f.memory.force_release(&f.key, Kind::Writer, NOW)).unwrap());
+    assert!(now(f.memory.force_release(&f.key, Kind::Writer, None, NOW)).unwrap());
     f.assert_granted(&[&readers[0], &readers[1]]);
     assert!(matches!(
         f.renew(&holder),
         LeaseStatus::Lost(LostReason::Removed)
     ));
-    assert!(now(f.memory.force_release(&f.key, Kind::Writer, NOW)).unwrap());
-    assert!(!now(f.memory.force_release(&f.key, Kind::Writer, NOW)).unwrap());
+    assert!(now(f.memory.force_release(&f.key, Kind::Writer, None, NOW)).unwrap());
+    assert!(!now(f.memory.force_release(&f.key, Kind::Writer, None, NOW)).unwrap());
     f.assert_nothing_left();
 }
 

@@ -372,19 +372,10 @@ impl Backend for Link {
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
+        owner: Option<&'a str>,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        self.server.force_release(key, kind, timeout)
-    }
-
-    fn force_release_owner<'a>(
-        &'a self,
-        key: &'a Arc<Key>,
-        kind: Kind,
-        owner: &'a str,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
-        self.server.force_release_owner(key, kind, owner, timeout)
+        self.server.force_release(key, kind, owner, timeout)
     }
 }
 

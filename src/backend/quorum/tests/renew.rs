@@ -80,7 +80,7 @@ async fn p2_a_renewal_starts_repairs_without_waiting_for_an_unresponsive_member(
 async fn p4_a_claim_revoked_on_one_member_is_not_repaired_on_the_others() {
     let f = Fixture::new(5);
     let claim = f.granted("a").await;
-    let forced = f.stores[0].force_release(&f.key, Kind::Mutex, TIMEOUT);
+    let forced = f.stores[0].force_release(&f.key, Kind::Mutex, None, TIMEOUT);
     assert!(forced.await.unwrap());
     f.quorum
         .renew_one(&claim, Listen::Yes, TIMEOUT)

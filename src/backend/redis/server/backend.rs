@@ -260,19 +260,10 @@ impl Backend for Server {
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
+        owner: Option<&'a str>,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        Box::pin(self.force_release(key, kind, timeout))
-    }
-
-    fn force_release_owner<'a>(
-        &'a self,
-        key: &'a Arc<Key>,
-        kind: Kind,
-        owner: &'a str,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
-        Box::pin(self.force_release_owner(key, kind, owner, timeout))
+        Box::pin(self.force_release(key, kind, owner, timeout))
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {

@@ -211,20 +211,11 @@ impl Backend for Faulty {
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
+        owner: Option<&'a str>,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        let call = async move { self.memory.force_release(key, kind, timeout).await };
+        let call = async move { self.memory.force_release(key, kind, owner, timeout).await };
         self.request_uncounted("force_release", timeout, call)
-    }
-
-    fn force_release_owner<'a>(
-        &'a self,
-        key: &'a Arc<Key>,
-        kind: Kind,
-        owner: &'a str,
-        timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
-        self.memory.force_release_owner(key, kind, owner, timeout)
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {

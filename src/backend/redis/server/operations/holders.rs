@@ -37,62 +37,34 @@ impl Server {
         Err(self.explain_wrong_type(&keys, kind, failure, timeout).await)
     }
 
-    /// Releases the lock by force, no matter who holds it. Returns `true` if it had any holders.
-    pub(crate) async fn force_release(
-        &self,
-        key: &Key,
-        kind: Kind,
-        timeout: Duration,
-    ) -> Result<bool, Fault> {
-        let family = script::family(kind);
-        let (keys, mode) = self.force_release_keys(key, kind);
-        let arguments = mode.map(Argument::Text);
-        let call = ScriptCall::new(family.force_release, &keys, arguments.as_slice());
-        let max_idle = Duration::ZERO;
-        let reply = self.call_at_most_once(call, max_idle, timeout).await?;
-        let deleted_keys = reply.number()?;
-        Ok(deleted_keys > 0)
-    }
-
-    /// Releases the lock by force from the holders with the given owner label. Returns `true` if
+    /// Takes the lock away from all holders, or from those with the label `owner`. Returns `true` if
     /// there were any.
-    pub(crate) async fn force_release_owner(
+    pub(crate) async fn force_release(
         &self,
         key: &Arc<Key>,
         kind: Kind,
-        owner: &str,
+        owner: Option<&str>,
         timeout: Duration,
     ) -> Result<bool, Fault> {
         let family = script::family(kind);
-        let (keys, mode) = self.force_release_keys(key, kind);
-        let arguments = [mode.unwrap_or_default(), owner].map(Argument::Text);
-        let call = ScriptCall::new(family.force_release_owner, &keys, &arguments);
+        let script = match owner {
+            None => family.force_release,
+            Some(_) => family.force_release_owner,
+        };
+        let [lock, fence, fence_owner, queue, waiters] = key.quorum_keys();
+        let (keys, mode): (&[_], _) = match self.mode {
+            ServerMode::Standalone => (&key.shared()[..family.keys], ""),
+            // The script leaves a marker, which stops the holder from restoring its key.
+            ServerMode::Quorum => (&[lock, fence, queue, waiters, fence_owner], "quorum"),
+        };
+        let arguments = [mode, owner.unwrap_or_default()].map(Argument::Text);
+        let call = ScriptCall::new(script, keys, &arguments);
         let max_idle = Duration::ZERO;
         match self.call_at_most_once(call, max_idle, timeout).await {
             Ok(reply) => Ok(reply.number()? > 0),
             Err(failure) => Err(self
                 .explain_wrong_type(&[key], kind, failure, timeout)
                 .await),
-        }
-    }
-
-    /// Returns the keys for the force-release scripts, plus an extra argument for a quorum member.
-    /// That argument makes the script leave a marker, which stops the holder from restoring its
-    /// key.
-    fn force_release_keys<'a>(
-        &self,
-        key: &'a Key,
-        kind: Kind,
-    ) -> (Vec<&'a str>, Option<&'static str>) {
-        match self.mode {
-            ServerMode::Standalone => (key.shared()[..script::family(kind).keys].to_vec(), None),
-            ServerMode::Quorum => {
-                let [lock, fence, fence_owner, queue, waiters] = key.quorum_keys();
-                (
-                    vec![lock, fence, queue, waiters, fence_owner],
-                    Some("quorum"),
-                )
-            }
         }
     }
 }
