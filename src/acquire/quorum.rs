@@ -26,7 +26,7 @@ impl Contender<'_> {
             && self.core.table.was_contended(self.state())
     }
 
-    /// Repeats an attempt that a quorum [left undecided](Voting::is_undecided), even if the caller's
+    /// Repeats an attempt that a quorum [left undecided](crate::backend::Yielded::is_undecided), even if the caller's
     /// time is up. A majority has just replied, so if this fails, that refusal stands.
     pub(super) async fn attempt_once_more(
         &mut self,

@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::acquire::wait::Wait;
 use crate::acquire::with_polls_recorded;
+use crate::backend::LeaseRequest;
 use crate::backend::timeout::pause_aware_timeout;
 use crate::engine::{LockerCore, SingleKeyLock, report_handed_over};
 use crate::error::{Error, Fault};
@@ -203,7 +204,7 @@ async fn ensure_store_replies(
     let timeout = request_timeout(core, options, wait);
     let check = core
         .backend
-        .check(slice::from_ref(&claim), timeout)
+        .renew_or_check(slice::from_ref(&claim), LeaseRequest::Check, timeout)
         .only()
         .await;
     if core.table.is_closed() {

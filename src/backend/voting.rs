@@ -10,16 +10,12 @@ use uuid::Uuid;
 
 use crate::backend::{Attempt, BackendFuture, Claim, Fences};
 use crate::types::key::Key;
-use crate::types::value::Rank;
 
 /// A store whose servers grant a lock by majority vote.
 ///
 /// Unlike a single server, it can refuse a lock that is free, because contenders have split the
 /// vote (`quorum/split_vote.rs`). It also replies before all of its servers have.
 pub(crate) trait Voting: Sync {
-    /// Returns the rank for a new call that may give up soon.
-    fn new_rank(&self) -> Rank;
-
     /// Like [`acquire`](crate::backend::Backend::acquire), but for a caller that will give up if it
     /// is refused. If several such callers race for a free lock, their ranks ensure that one of
     /// them gets it (P13).
@@ -30,17 +26,14 @@ pub(crate) trait Voting: Sync {
         timeout: Duration,
     ) -> BackendFuture<'a, Attempt>;
 
-    /// Returns how long to wait before reporting that [`try_acquire`](Self::try_acquire) refused
-    /// the claim, if another attempt right away would get in the way of the call that is about to
-    /// win.
-    fn pause_after_refusal(&self, claim: &Claim) -> Option<Duration>;
+    /// Returns whether the claim cannot be used for another attempt, because releases for its value
+    /// may still be in flight.
+    fn has_ended(&self, claim: &Claim) -> bool;
 
-    /// Returns whether [`try_acquire`](Self::try_acquire) had to end the claim while it could still
-    /// have won. The other contenders may have given up, so the caller should ask once more with a
-    /// new claim.
-    fn is_undecided(&self, claim: &Claim) -> bool;
+    /// Returns what to do next if [`try_acquire`](Self::try_acquire) refused the claim in a split vote.
+    fn yielded(&self, claim: &Claim) -> Option<Yielded>;
 
-    /// Records that a new claim replaces an [undecided](Self::is_undecided) one, so it must not
+    /// Records that a new claim replaces an [undecided](Yielded::is_undecided) one, so it must not
     /// rely on another contender to win.
     fn take_over_undecided(&self, claim: &Claim);
 
@@ -56,6 +49,17 @@ pub(crate) trait Voting: Sync {
     /// majority has, or `None` if there are no such servers. The requests are cancelled if the
     /// runtime that sent them shuts down.
     fn remaining_replies(&self, claim: &Claim) -> Option<BoxFuture<'static, ()>>;
+}
+
+/// A claim has given up its votes in favour of another call.
+#[derive(Clone, Copy)]
+pub(crate) struct Yielded {
+    /// How long to wait before reporting the refusal. Another attempt right away would get in the way
+    /// of the call that is about to win.
+    pub(crate) pause: Duration,
+    /// Whether the claim had to end while it could still have won. The other contenders may have given
+    /// up, so the caller should ask once more with a new claim.
+    pub(crate) is_undecided: bool,
 }
 
 /// Remembers what a quorum has seen of each key's queue, beyond the claim that saw it.

@@ -1,14 +1,17 @@
 //! A grant or a local handover that is no longer valid when the waiter sees it.
 
 use super::*;
-use crate::backend::{Grant, LeaseStatus, PushListener};
+use crate::backend::{Grant, LeaseRequest, LeaseStatus, PushListener};
 
 /// Much shorter than the interval between two heartbeats.
 const MOMENT: Duration = Duration::from_millis(10);
 
 async fn assert_is_held(f: &Fixture, lock: &SingleKeyLock) {
     assert_eq!(lock.lease().lost_reason(), None);
-    let status = f.store.memory.check(slice::from_ref(lock.claim()), TIMEOUT);
+    let status =
+        f.store
+            .memory
+            .renew_or_check(slice::from_ref(lock.claim()), LeaseRequest::Check, TIMEOUT);
     assert!(matches!(status.only().await, Ok(LeaseStatus::Ours { .. })));
 }
 

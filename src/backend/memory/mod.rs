@@ -18,7 +18,7 @@ use crate::backend::memory::store::{KeyAccess, Store};
 use crate::backend::reply::WatchReply;
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, IfWaiters, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing,
+    HeartbeatReply, IfWaiters, InheritedPlace, KeepReply, LeaseRequest, LeaseStatus, Listing,
     PushListener, Replies,
 };
 use crate::error::Fault;
@@ -183,24 +183,17 @@ impl Backend for Memory {
         None
     }
 
-    fn renew<'a>(
+    fn renew_or_check<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
-        _listen: Listen,
+        request: LeaseRequest,
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
         Replies::individually(claims, |claim| {
-            self.request(&claim.key, timeout, |key| Ok(key.renew(claim)))
-        })
-    }
-
-    fn check<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
-        timeout: Duration,
-    ) -> Replies<'a, LeaseStatus> {
-        Replies::individually(claims, |claim| {
-            self.request(&claim.key, timeout, |key| Ok(key.check(claim)))
+            self.request(&claim.key, timeout, |key| match request {
+                LeaseRequest::Renew | LeaseRequest::RenewUntracked => Ok(key.renew(claim)),
+                LeaseRequest::Check => Ok(key.check(claim)),
+            })
         })
     }
 

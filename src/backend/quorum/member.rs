@@ -11,7 +11,7 @@ use crate::backend::grouping::{GroupReply, unanswered_if_refused};
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
-use crate::backend::{Backend, BackendFuture, Claim, Fences, LeaseStatus};
+use crate::backend::{Backend, BackendFuture, Claim, Fences, LeaseRequest, LeaseStatus};
 use crate::error::Fault;
 use crate::types::options::whole_millis;
 
@@ -58,18 +58,12 @@ pub(crate) trait Member: Backend {
         timeout: Duration,
     ) -> BackendFuture<'a, Restoration>;
 
-    /// Renews several mutexes in a single request. It never falls back to individual requests,
-    /// because the quorum decides what to do about claims that the reply leaves unanswered.
-    fn renew_many<'a>(
+    /// Renews or checks several mutexes in a single request. It never falls back to individual
+    /// requests, because the quorum decides what to do about claims that the reply leaves unanswered.
+    fn renew_or_check_many<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
-        timeout: Duration,
-    ) -> BoxFuture<'a, GroupReply<LeaseStatus>>;
-
-    /// Like `renew_many`, but only checks the mutexes.
-    fn check_many<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
+        request: LeaseRequest,
         timeout: Duration,
     ) -> BoxFuture<'a, GroupReply<LeaseStatus>>;
 }
@@ -138,35 +132,19 @@ impl Member for Server {
         })
     }
 
-    fn renew_many<'a>(
+    fn renew_or_check_many<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
+        request: LeaseRequest,
         timeout: Duration,
     ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
-        let request = self.renew_mutexes(claims, None, timeout);
-        Box::pin(send_if_possible(self, claims, request))
+        Box::pin(async move {
+            // The quorum forms its groups without considering slots or proxies.
+            if self.slot(&claims[0].key).is_none() {
+                return Ok(vec![None; claims.len()]);
+            }
+            let reply = self.renew_or_check_group(claims, request, None, timeout);
+            unanswered_if_refused(reply.await, claims.len())
+        })
     }
-
-    fn check_many<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
-        timeout: Duration,
-    ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
-        let request = self.check_mutexes(claims, timeout);
-        Box::pin(send_if_possible(self, claims, request))
-    }
-}
-
-/// Sends a group's request if the server can accept it. The quorum forms groups without considering
-/// slots or proxies, so this is not always possible. In that case the server reports no status for
-/// any claim in the group.
-async fn send_if_possible(
-    server: &Server,
-    claims: &[Arc<Claim>],
-    request: impl Future<Output = GroupReply<LeaseStatus>>,
-) -> GroupReply<LeaseStatus> {
-    if server.slot(&claims[0].key).is_none() {
-        return Ok(vec![None; claims.len()]);
-    }
-    unanswered_if_refused(request.await, claims.len())
 }

@@ -9,7 +9,7 @@ use crate::backend::quorum::Quorum;
 use crate::backend::quorum::majority::majority_deadline;
 use crate::backend::quorum::server::QuorumServer;
 use crate::backend::server_health::Access;
-use crate::backend::{Claim, LeaseStatus, Listen};
+use crate::backend::{Claim, LeaseRequest, LeaseStatus};
 use crate::error::{Fault, LostReason};
 use crate::util::clock::Moment;
 
@@ -23,18 +23,10 @@ impl Quorum {
     pub(super) async fn renew_one(
         &self,
         claim: &Arc<Claim>,
-        listen: Listen,
+        request: LeaseRequest,
         timeout: Duration,
     ) -> Result<LeaseStatus, Fault> {
-        let mut requests = self.send_to_all(|server| {
-            let claim = Arc::clone(claim);
-            async move {
-                let claims = slice::from_ref(&claim);
-                let status = server.backend.renew(claims, listen, timeout).only().await;
-                let status = server.record(Access::Update, status);
-                server.ensure_counts_for(&claim).and(status)
-            }
-        });
+        let mut requests = self.ask_each_server(claim, request, timeout);
         let mut tally = Tally::default();
         let count = |member, status| {
             tally.add(member, status);
@@ -71,15 +63,7 @@ impl Quorum {
         claim: &Arc<Claim>,
         timeout: Duration,
     ) -> Result<LeaseStatus, Fault> {
-        let mut requests = self.send_to_all(|server| {
-            let claim = Arc::clone(claim);
-            async move {
-                let claims = slice::from_ref(&claim);
-                let status = server.backend.check(claims, timeout).only().await;
-                let status = server.record(Access::Read, status);
-                server.ensure_counts_for(&claim).and(status)
-            }
-        });
+        let mut requests = self.ask_each_server(claim, LeaseRequest::Check, timeout);
         let mut tally = Tally::default();
         let count = |member, status| {
             tally.add(member, status);
@@ -105,23 +89,56 @@ impl Quorum {
         }
     }
 
-    /// Extends several locks with one request per server. Returns `None` for a lock that is missing
-    /// on any server. That lock is then renewed individually, which either detects the loss or
-    /// repairs the server. If a server replies too late to affect the result, this method repairs
-    /// it.
-    pub(super) async fn renew_many(
+    fn ask_each_server(
+        &self,
+        claim: &Arc<Claim>,
+        request: LeaseRequest,
+        timeout: Duration,
+    ) -> FanOut<Result<LeaseStatus, Fault>> {
+        self.send_to_all(|server| {
+            let claim = Arc::clone(claim);
+            async move {
+                let claims = slice::from_ref(&claim);
+                let status = server.backend.renew_or_check(claims, request, timeout);
+                let status = server.record(access_of(request), status.only().await);
+                server.ensure_counts_for(&claim).and(status)
+            }
+        })
+    }
+
+    /// Renews or checks several locks with one request per server. Returns `None` for a lock that is
+    /// missing on any server. That lock then gets a request of its own, which either detects the loss
+    /// or repairs the server. If a server's reply to a renewal is too late to affect the result, this
+    /// method repairs it.
+    pub(super) async fn renew_or_check_many(
         &self,
         claims: &[Arc<Claim>],
+        request: LeaseRequest,
         timeout: Duration,
     ) -> Result<Statuses, Fault> {
         let mut requests = self.send_to_all(|server| {
             let claims = claims.to_vec();
             async move {
-                let statuses = server.backend.renew_many(&claims, timeout).await;
-                record_statuses(&server, Access::Update, statuses)
+                let statuses = server
+                    .backend
+                    .renew_or_check_many(&claims, request, timeout);
+                record_statuses(&server, access_of(request), statuses.await)
             }
         });
-        let statuses = self.collect_statuses(claims, &mut requests).await?;
+        let mut replies = Vec::new();
+        // Count every reply as a yes. The majority is worked out for each claim afterwards.
+        let collect = |member, statuses| {
+            replies.push((member, statuses));
+            true
+        };
+        self.majority_and_stragglers(&mut requests, collect).await?;
+        let status =
+            |(index, claim): (usize, &Arc<Claim>)| self.unanimous_status(claim, index, &replies);
+        let statuses: Statuses = claims.iter().enumerate().map(status).collect();
+        if request == LeaseRequest::Check {
+            requests.finish_in_background();
+            return Ok(statuses);
+        }
         let renewed: Vec<_> = claims
             .iter()
             .zip(&statuses)
@@ -133,43 +150,6 @@ impl Quorum {
         };
         self.repair_late(requests, missing_claims, Duration::ZERO, timeout);
         Ok(statuses)
-    }
-
-    /// Checks several locks with one request per server. Returns `None` for a lock that is missing
-    /// on any server, and therefore needs to be checked individually.
-    pub(super) async fn check_many(
-        &self,
-        claims: &[Arc<Claim>],
-        timeout: Duration,
-    ) -> Result<Statuses, Fault> {
-        let mut requests = self.send_to_all(|server| {
-            let claims = claims.to_vec();
-            async move {
-                let statuses = server.backend.check_many(&claims, timeout).await;
-                record_statuses(&server, Access::Read, statuses)
-            }
-        });
-        let statuses = self.collect_statuses(claims, &mut requests).await?;
-        requests.finish_in_background();
-        Ok(statuses)
-    }
-
-    /// Waits for a majority of the servers, then briefly for the rest, and combines their replies.
-    async fn collect_statuses(
-        &self,
-        claims: &[Arc<Claim>],
-        requests: &mut FanOut<Result<Statuses, Fault>>,
-    ) -> Result<Statuses, Fault> {
-        let mut replies = Vec::new();
-        // Count every reply as a yes. The majority is worked out for each claim afterwards.
-        let collect = |member, statuses| {
-            replies.push((member, statuses));
-            true
-        };
-        self.majority_and_stragglers(requests, collect).await?;
-        let status =
-            |(index, claim): (usize, &Arc<Claim>)| self.unanimous_status(claim, index, &replies);
-        Ok(claims.iter().enumerate().map(status).collect())
     }
 
     /// Returns the status of the claim at `index` in the `replies`. This is `None` unless a
@@ -270,6 +250,13 @@ fn record_statuses(
     match reply {
         Ok(statuses) if !statuses.iter().any(|status| status.is_some_and(is_ours)) => Ok(statuses),
         reply => server.record(access, reply),
+    }
+}
+
+fn access_of(request: LeaseRequest) -> Access {
+    match request {
+        LeaseRequest::Renew | LeaseRequest::RenewUntracked => Access::Update,
+        LeaseRequest::Check => Access::Read,
     }
 }
 

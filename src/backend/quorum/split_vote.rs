@@ -61,7 +61,7 @@ use crate::backend::quorum::nomination::FIRST_ROUND_DELAY;
 use crate::backend::quorum::votes::Skipped;
 use crate::backend::quorum::{ACQUIRE_TTL_DIVISOR, Quorum};
 use crate::backend::timeout::pause_aware_timeout;
-use crate::backend::{Attempt, Claim, Fences};
+use crate::backend::{Attempt, Claim, Fences, Yielded};
 use crate::error::Fault;
 use crate::types::value::Rank;
 
@@ -157,11 +157,10 @@ impl Quorum {
                     continue;
                 }
                 NextStep::ReportHolder => {}
-                NextStep::GiveUp => state.set_pause(pause()),
-                NextStep::EndUndecided => {
-                    state.set_pause(pause());
-                    state.set_ended_undecided();
-                }
+                step @ (NextStep::GiveUp | NextStep::EndUndecided) => state.set_yielded(Yielded {
+                    pause: pause(),
+                    is_undecided: step == NextStep::EndUndecided,
+                }),
             }
             state.end();
             return Ok(round.attempt);

@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use smallvec::SmallVec;
 use tokio::time::sleep;
 
-use crate::backend::{Claim, LeaseStatus};
+use crate::backend::{Claim, LeaseRequest, LeaseStatus};
 use crate::engine::LockerCore;
 use crate::table::LeaseRef;
 use crate::util::clock::Moment;
@@ -114,7 +114,11 @@ impl LockerCore {
     }
 
     async fn check_unlock(self: Arc<Self>, id: u64, claims: Claims) {
-        let replies = self.backend.check(&claims, self.settings.command_timeout);
+        let replies = self.backend.renew_or_check(
+            &claims,
+            LeaseRequest::Check,
+            self.settings.command_timeout,
+        );
         let is_ours = |(_, reply)| async move { matches!(reply, Ok(LeaseStatus::Ours { .. })) };
         let was_ours = replies.all(is_ours).await;
         if let Some(state) = self.unlocks.lock().calls.get_mut(&id) {

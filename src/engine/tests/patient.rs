@@ -1,7 +1,7 @@
 //! Tests patient renewals with the default `command_timeout` and renewal interval.
 
 use super::*;
-use crate::backend::Listen;
+use crate::backend::LeaseRequest;
 use crate::engine::watchdog::patient::PATIENCE;
 use crate::types::options::lease_time;
 
@@ -243,7 +243,10 @@ async fn p9_a_minimum_hold_is_released_again_after_a_patient_renewal() {
     drop(lock);
     sleep(SECOND).await;
     // The renewal only reaches the store now.
-    let late = f.store.memory.renew(&claims, Listen::No, SECOND);
+    let late = f
+        .store
+        .memory
+        .renew_or_check(&claims, LeaseRequest::RenewUntracked, SECOND);
     late.only().await.unwrap();
     sleep(10 * SECOND).await;
     assert!(f.holder(&key_of("k")).await.is_none());

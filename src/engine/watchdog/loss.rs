@@ -15,7 +15,7 @@
 use std::slice;
 use std::sync::Arc;
 
-use crate::backend::{Claim, LeaseStatus, PushListener};
+use crate::backend::{Claim, LeaseRequest, LeaseStatus, PushListener};
 use crate::engine::LockerCore;
 use crate::error::{Error, Fault, Lost, LostReason};
 use crate::lease::Lease;
@@ -118,7 +118,7 @@ impl LockerCore {
         let timeout = self.settings.command_timeout;
         match self
             .backend
-            .check(slice::from_ref(claim), timeout)
+            .renew_or_check(slice::from_ref(claim), LeaseRequest::Check, timeout)
             .only()
             .await
         {

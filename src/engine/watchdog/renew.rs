@@ -1,6 +1,6 @@
 //! Renews leases, from sending the request to recording the new deadline.
 //!
-//! 1. The loop in `task.rs` takes the requests that are due from the lock table. A *renewal*
+//! 1. The loop in `mod.rs` takes the requests that are due from the lock table. A *renewal*
 //!    extends the key (`renew.lua`), while a *check* only finds out whether the key is still ours.
 //! 2. Requests that are due together are passed to the backend in one call, which batches them into
 //!    as few requests as possible.
@@ -17,7 +17,7 @@ use futures_util::StreamExt;
 use tokio::time;
 
 use crate::backend::retry::RetryBudget;
-use crate::backend::{Claim, LeaseRequest, LeaseStatus, Listen, Replies};
+use crate::backend::{Claim, LeaseRequest, LeaseStatus, Replies};
 use crate::engine::LockerCore;
 use crate::engine::reports::{report_failed_renewal, report_renewed};
 use crate::error::{Error, Fault, Lost};
@@ -51,9 +51,10 @@ impl LockerCore {
     pub(super) fn send_due(self: &Arc<Self>, due: Vec<DueRequest>) {
         for due in group_by_urgency(due, MAX_LEASES_PER_TASK) {
             let core = Arc::clone(self);
-            match due.request {
-                LeaseRequest::Renew => self.spawn(core.renew(due)),
-                LeaseRequest::Check => self.spawn(core.check(due)),
+            if due.request == LeaseRequest::Check {
+                self.spawn(core.check(due));
+            } else {
+                self.spawn(core.renew(due));
             }
         }
     }
@@ -64,14 +65,18 @@ impl LockerCore {
         let _pending = self.releases.enter();
         let began = Instant::now();
         let claims = claims_of(&due.leases);
-        let replies = self.backend.renew(&claims, Listen::Yes, due.timeout);
+        let replies = self
+            .backend
+            .renew_or_check(&claims, due.request, due.timeout);
         let on_reply = |held: &_, reply| self.on_renewal_reply(held, reply, began.elapsed());
         self.receive(&due.leases, replies, on_reply).await;
     }
 
     async fn check(self: Arc<Self>, due: DueBatch) {
         let claims = claims_of(&due.leases);
-        let replies = self.backend.check(&claims, due.timeout);
+        let replies = self
+            .backend
+            .renew_or_check(&claims, due.request, due.timeout);
         let on_reply = |held: &_, reply| self.on_check_reply(held, reply);
         self.receive(&due.leases, replies, on_reply).await;
     }
@@ -150,14 +155,13 @@ impl LockerCore {
         timeout: Duration,
     ) -> Result<(), HolderFailure> {
         let claims = claims_of(leases);
-        // Keys that share a request always listen for changes, so make the guard's other keys do
-        // the same.
-        let listen = if claims.len() > 1 {
-            Listen::Yes
+        // Keys that share a request are always tracked, so track the guard's other keys too.
+        let request = if claims.len() > 1 {
+            LeaseRequest::Renew
         } else {
-            Listen::No
+            LeaseRequest::RenewUntracked
         };
-        let mut replies = self.backend.renew(&claims, listen, timeout);
+        let mut replies = self.backend.renew_or_check(&claims, request, timeout);
         let mut outcome = Ok(());
         while let Some((index, reply)) = replies.next().await {
             if let Err(failure) = self.on_holder_reply(&leases[index], reply) {

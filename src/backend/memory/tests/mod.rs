@@ -114,7 +114,7 @@ impl Fixture {
     fn renew(&self, claim: &Arc<Claim>) -> LeaseStatus {
         now(self
             .memory
-            .renew(slice::from_ref(claim), Listen::No, NOW)
+            .renew_or_check(slice::from_ref(claim), LeaseRequest::RenewUntracked, NOW)
             .only())
         .unwrap()
     }
@@ -377,7 +377,11 @@ fn incompatible_lock_kinds_cannot_share_a_key() {
                 assert!(fault.permanent);
                 assert!(fault.cause.to_string().contains(what), "{}", fault.cause);
             }
-            let check = now(f.memory.check(slice::from_ref(&claim), NOW).only()).unwrap();
+            let check = now(f
+                .memory
+                .renew_or_check(slice::from_ref(&claim), LeaseRequest::Check, NOW)
+                .only())
+            .unwrap();
             for check in [f.renew(&claim), check] {
                 assert!(matches!(check, LeaseStatus::Lost(LostReason::Stolen)));
             }

@@ -173,7 +173,15 @@ fn a_grant_expires_one_waiter_ttl_after_the_last_heartbeat() {
         } => deadline,
         other => panic!("{other:?}"),
     };
-    let check = || deadline(now(f.memory.check(slice::from_ref(&waiter), NOW).only()).unwrap());
+    let check = || {
+        deadline(
+            now(f
+                .memory
+                .renew_or_check(slice::from_ref(&waiter), LeaseRequest::Check, NOW)
+                .only())
+            .unwrap(),
+        )
+    };
     assert_eq!(check(), end);
     // The waiter's lease must end before the key expires (G2).
     assert!(waiter.deadline_of_grant(&grant, f.clock.now()).unwrap() < end);

@@ -29,7 +29,10 @@ fn staggered_quorums() -> impl Iterator<Item = Fixture> {
 async fn assert_majority_outlasts(f: &Fixture, claim: &Arc<Claim>, deadline: Moment, how: &str) {
     let mut outlasting = 0;
     for store in &f.stores {
-        let status = store.memory.check(slice::from_ref(claim), TIMEOUT).only();
+        let status = store
+            .memory
+            .renew_or_check(slice::from_ref(claim), LeaseRequest::Check, TIMEOUT)
+            .only();
         if let LeaseStatus::Ours { deadline: expiry } = status.await.unwrap() {
             outlasting += usize::from(expiry >= Some(deadline));
         }
@@ -101,11 +104,15 @@ async fn p3_a_majority_outlasts_the_deadline_of_every_renewal_and_check() {
         // Several claims share a request, whose replies are counted separately from a single claim's.
         for claims in [&both[..1], &both[..]] {
             sleep(TTL / 10).await;
-            let replies = f.quorum.renew(claims, Listen::Yes, TIMEOUT);
+            let replies = f
+                .quorum
+                .renew_or_check(claims, LeaseRequest::Renew, TIMEOUT);
             assert_majority_outlasts_all(&f, claims, replies, "a renewal").await;
 
             sleep(TTL / 10).await;
-            let replies = f.quorum.check(claims, TIMEOUT);
+            let replies = f
+                .quorum
+                .renew_or_check(claims, LeaseRequest::Check, TIMEOUT);
             assert_majority_outlasts_all(&f, claims, replies, "a check").await;
 
             let patient = Vec::from_iter(claims.iter().map(|claim| PatientClaim {

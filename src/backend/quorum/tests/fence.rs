@@ -80,7 +80,7 @@ async fn a_late_voter_replaces_a_member_that_fails_during_the_write_back() {
 /// Makes a member lose the key, and returns the last token that its repair reserves.
 async fn token_after_repair(f: &Fixture, claim: &Arc<Claim>, member: usize) -> u64 {
     f.remove_key_at(member);
-    let renewal = f.quorum.renew_one(claim, Listen::Yes, TIMEOUT);
+    let renewal = f.quorum.renew_one(claim, LeaseRequest::Renew, TIMEOUT);
     renewal.await.unwrap();
     tokio::time::sleep(TIMEOUT).await;
     let fences = f.stores[member].restored_fences.lock().pop();

@@ -20,8 +20,8 @@ use crate::backend::quorum::member::{Member, Restoration};
 use crate::backend::timeout::pause_aware_timeout;
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    Grant, HeartbeatReply, IfWaiters, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing,
-    PatientClaim, PushListener, PushSupport, Replies,
+    Grant, HeartbeatReply, IfWaiters, InheritedPlace, KeepReply, LeaseRequest, LeaseStatus,
+    Listing, PatientClaim, PushListener, PushSupport, Replies,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -124,7 +124,11 @@ impl Link {
         let deadline = Some(self.deadline(claim));
         self.request(claim, timeout, async move |server, claim| {
             Ok(
-                match server.renew(&[claim], Listen::Yes, timeout).only().await? {
+                match server
+                    .renew_or_check(&[claim], LeaseRequest::Renew, timeout)
+                    .only()
+                    .await?
+                {
                     LeaseStatus::Ours { .. } => LeaseStatus::Ours { deadline },
                     lost => lost,
                 },
@@ -250,13 +254,21 @@ impl Backend for Link {
         })
     }
 
-    fn renew<'a>(
+    fn renew_or_check<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
-        _listen: Listen,
+        request: LeaseRequest,
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
-        Replies::individually(claims, |claim| self.renew_one(claim, timeout))
+        Replies::individually(claims, |claim| match request {
+            LeaseRequest::Check => self.request(claim, timeout, async move |server, claim| {
+                server
+                    .renew_or_check(&[claim], request, timeout)
+                    .only()
+                    .await
+            }),
+            _ => self.renew_one(claim, timeout),
+        })
     }
 
     fn renew_patiently<'a>(
@@ -296,18 +308,6 @@ impl Backend for Link {
             Ok(match server.adopt(&claim, &from, timeout).await? {
                 Adoption::Adopted { fences, .. } => Adoption::Adopted { fences, deadline },
                 lost => lost,
-            })
-        })
-    }
-
-    fn check<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
-        timeout: Duration,
-    ) -> Replies<'a, LeaseStatus> {
-        Replies::individually(claims, |claim| {
-            self.request(claim, timeout, async move |server, claim| {
-                server.check(&[claim], timeout).only().await
             })
         })
     }
@@ -390,7 +390,9 @@ impl Member for Link {
         _fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        let status = self.check(std::slice::from_ref(claim), timeout).only();
+        let status = self
+            .renew_or_check(std::slice::from_ref(claim), LeaseRequest::Check, timeout)
+            .only();
         Box::pin(async move { Ok(matches!(status.await?, LeaseStatus::Ours { .. })) })
     }
 
@@ -409,11 +411,12 @@ impl Member for Link {
     }
 
     /// Leaves every claim to an individual request.
-    fn renew_many<'a>(&'a self, claims: &'a [Arc<Claim>], _timeout: Duration) -> GroupFuture<'a> {
+    fn renew_or_check_many<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        _request: LeaseRequest,
+        _timeout: Duration,
+    ) -> GroupFuture<'a> {
         Box::pin(ready(Ok(vec![None; claims.len()])))
-    }
-
-    fn check_many<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> GroupFuture<'a> {
-        self.renew_many(claims, timeout)
     }
 }

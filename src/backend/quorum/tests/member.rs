@@ -20,7 +20,10 @@ impl Member for Faulty {
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
         let call = async move {
-            let status = self.memory.check(slice::from_ref(claim), timeout).only();
+            let status = self
+                .memory
+                .renew_or_check(slice::from_ref(claim), LeaseRequest::Check, timeout)
+                .only();
             Ok(matches!(status.await?, LeaseStatus::Ours { .. }))
         };
         self.request_uncounted("raise", timeout, call)
@@ -45,22 +48,19 @@ impl Member for Faulty {
         Box::pin(self.request_grant("restore", claim, timeout, call))
     }
 
-    fn renew_many<'a>(
+    fn renew_or_check_many<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
+        request: LeaseRequest,
         timeout: Duration,
     ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
-        let call = async move { only_ours(self.memory.renew(claims, Listen::Yes, timeout)).await };
-        self.request_uncounted("renew_many", timeout, call)
-    }
-
-    fn check_many<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
-        timeout: Duration,
-    ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
-        let call = async move { only_ours(self.memory.check(claims, timeout)).await };
-        self.request_uncounted("check_many", timeout, call)
+        let call =
+            async move { only_ours(self.memory.renew_or_check(claims, request, timeout)).await };
+        let name = match request {
+            LeaseRequest::Check => "check_many",
+            _ => "renew_many",
+        };
+        self.request_uncounted(name, timeout, call)
     }
 }
 

@@ -133,7 +133,7 @@ async fn an_unresponsive_member_does_not_delay_acquire_renew_or_release() {
     let claim = f.granted("a").await;
     let renewal = f
         .quorum
-        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .renew_one(&claim, LeaseRequest::Renew, TIMEOUT)
         .await
         .unwrap();
     assert!(matches!(renewal, LeaseStatus::Ours { .. }));
@@ -215,7 +215,7 @@ async fn requests_fail_only_if_a_majority_of_members_fail() {
     assert!(f.acquire(&f.claim("c")).await.is_err());
     assert!(
         f.quorum
-            .renew_one(&first, Listen::Yes, TIMEOUT)
+            .renew_one(&first, LeaseRequest::Renew, TIMEOUT)
             .await
             .is_err()
     );
@@ -230,7 +230,7 @@ async fn p7_a_member_that_lost_the_key_is_repaired() {
     for lost in 0..3 {
         f.remove_key_at(lost);
         f.quorum
-            .renew_one(&claim, Listen::Yes, TIMEOUT)
+            .renew_one(&claim, LeaseRequest::Renew, TIMEOUT)
             .await
             .unwrap();
         settle().await;
@@ -340,7 +340,7 @@ async fn p10_a_repair_that_runs_after_the_release_is_followed_by_another_release
     f.remove_key_at(0);
     f.stores[0].always(Some(InjectedFault::RunLate));
     f.quorum
-        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .renew_one(&claim, LeaseRequest::Renew, TIMEOUT)
         .await
         .unwrap();
     settle().await;
@@ -357,7 +357,7 @@ async fn p7_a_lock_lost_on_a_majority_is_released_instead_of_repaired() {
     (0..2).for_each(|member| f.remove_key_at(member));
     let renewal = f
         .quorum
-        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .renew_one(&claim, LeaseRequest::Renew, TIMEOUT)
         .await
         .unwrap();
     assert!(matches!(renewal, LeaseStatus::Lost(LostReason::Removed)));
@@ -376,7 +376,7 @@ async fn p10_no_repair_begins_after_the_release() {
     // Delay the renewal on the first member until the others have renewed and released.
     f.stores[0].always(Some(InjectedFault::Freeze));
     f.quorum
-        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .renew_one(&claim, LeaseRequest::Renew, TIMEOUT)
         .await
         .unwrap();
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
@@ -393,7 +393,7 @@ async fn p10_an_in_flight_repair_does_not_outlive_the_release() {
     let claim = f.granted("a").await;
     f.remove_key_at(0);
     f.quorum
-        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .renew_one(&claim, LeaseRequest::Renew, TIMEOUT)
         .await
         .unwrap();
     // The repair has started in the background. Delay its request.

@@ -24,13 +24,13 @@ async fn p2_a_claim_is_not_reused_after_its_queue_has_moved() {
         f.heartbeat(&claim).await,
         Ok(HeartbeatReply::Waiting(_))
     ));
-    assert!(!f.quorum.is_spent(&claim));
+    assert!(!f.quorum.has_ended(&claim));
     f.stores[0].always(Some(InjectedFault::Freeze));
     assert!(matches!(
         f.heartbeat(&claim).await,
         Ok(HeartbeatReply::Waiting(_))
     ));
-    assert!(f.quorum.is_spent(&claim));
+    assert!(f.quorum.has_ended(&claim));
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,7 +67,7 @@ async fn p2_a_claim_is_not_reused_after_releasing_a_vote_fails() {
     };
     let (heartbeat, ()) = tokio::join!(f.heartbeat(&claim), fail);
     assert!(matches!(heartbeat, Ok(HeartbeatReply::Waiting(_))));
-    assert!(f.quorum.is_spent(&claim));
+    assert!(f.quorum.has_ended(&claim));
 }
 
 /// If the unresponsive member also has the old key, it could belong to a holder. This is still not
@@ -140,7 +140,7 @@ async fn p2_a_claim_is_not_granted_while_one_of_its_votes_is_being_released() {
         f.heartbeat(&claim).await,
         Ok(HeartbeatReply::Waiting(_))
     ));
-    assert!(f.quorum.is_spent(&claim));
+    assert!(f.quorum.has_ended(&claim));
 }
 
 /// The announcement and the reply to the first heartbeat can arrive together.
@@ -298,7 +298,7 @@ async fn waiter_that_saw_a_deadlock_once(f: &Fixture) -> Arc<Claim> {
 async fn stays_queued(f: &Fixture, claim: &Arc<Claim>) -> bool {
     let heartbeat = f.heartbeat(claim).await;
     assert!(matches!(heartbeat, Ok(HeartbeatReply::Waiting(_))));
-    !f.quorum.is_spent(claim)
+    !f.quorum.has_ended(claim)
 }
 
 #[tokio::test(start_paused = true)]

@@ -31,7 +31,10 @@ async fn p13_a_slow_majority_renews_without_waiting_for_a_frozen_member() {
     for frozen in 0..3 {
         let (f, claim) = slow_quorum(3).await;
         f.stores[frozen].always(Some(InjectedFault::Freeze));
-        let ordinary = f.quorum.renew_one(&claim, Listen::Yes, TIMEOUT).await;
+        let ordinary = f
+            .quorum
+            .renew_one(&claim, LeaseRequest::Renew, TIMEOUT)
+            .await;
         assert!(ordinary.unwrap_err().is_timeout());
         let began = Instant::now();
         let status = renew_patiently(&f, &claim).await.unwrap();
@@ -68,7 +71,10 @@ async fn a_patient_renewal_neither_repairs_nor_releases() {
 #[tokio::test(start_paused = true)]
 async fn a_patient_reply_does_not_count_as_a_recovery() {
     let (f, claim) = slow_quorum(3).await;
-    let ordinary = f.quorum.renew_one(&claim, Listen::Yes, TIMEOUT).await;
+    let ordinary = f
+        .quorum
+        .renew_one(&claim, LeaseRequest::Renew, TIMEOUT)
+        .await;
     assert!(ordinary.is_err());
     renew_patiently(&f, &claim).await.unwrap();
     let mut servers = f.quorum.servers.iter();

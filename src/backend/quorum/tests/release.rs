@@ -66,7 +66,10 @@ async fn a_release_fails_if_a_repair_found_a_rival_on_one_member_and_another_is_
     let claim = granted_without(&f, 0).await;
     f.stores[2].always(Some(InjectedFault::Fail));
     f.remove_key_at(0);
-    let renewal = f.quorum.renew_one(&claim, Listen::Yes, TIMEOUT).await;
+    let renewal = f
+        .quorum
+        .renew_one(&claim, LeaseRequest::Renew, TIMEOUT)
+        .await;
     assert!(renewal.is_err());
     f.taken_at(0, "rival").await;
     tokio::time::sleep(TIMEOUT).await;

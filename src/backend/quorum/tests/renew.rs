@@ -14,7 +14,7 @@ async fn several_locks_are_renewed_by_one_request_to_each_member() {
     let renew = async || {
         let renewals: Vec<_> = f
             .quorum
-            .renew(&claims, Listen::Yes, TIMEOUT)
+            .renew_or_check(&claims, LeaseRequest::Renew, TIMEOUT)
             .collect()
             .await;
         assert_eq!(renewals.len(), 2);
@@ -47,7 +47,10 @@ async fn p2_locks_that_are_renewed_together_are_repaired_at_a_slow_member() {
     let claims = [first, f.granted("b").await];
     f.remove_key_at(2);
     f.stores[2].always(Some(InjectedFault::Lag(Duration::from_millis(200))));
-    f.quorum.renew(&claims, Listen::Yes, TIMEOUT).count().await;
+    f.quorum
+        .renew_or_check(&claims, LeaseRequest::Renew, TIMEOUT)
+        .count()
+        .await;
     tokio::time::sleep(TIMEOUT).await;
     assert_eq!(f.value_at(2).await.as_deref(), Some("b"));
     assert_eq!(f.stores[2].calls("restore"), 1);
@@ -70,7 +73,7 @@ async fn p2_a_renewal_starts_repairs_without_waiting_for_an_unresponsive_member(
     let claim = f.granted("a").await;
     f.remove_key_at(2);
     f.stores[1].always(Some(InjectedFault::Freeze));
-    let renewal = f.quorum.renew_one(&claim, Listen::Yes, TIMEOUT);
+    let renewal = f.quorum.renew_one(&claim, LeaseRequest::Renew, TIMEOUT);
     assert!(tokio::time::timeout(TIMEOUT / 2, renewal).await.is_err());
     assert_eq!(f.value_at(2).await.as_deref(), Some("a"));
 }
@@ -83,13 +86,13 @@ async fn p4_a_claim_revoked_on_one_member_is_not_repaired_on_the_others() {
     let forced = f.stores[0].force_release(&f.key, Kind::Mutex, None, TIMEOUT);
     assert!(forced.await.unwrap());
     f.quorum
-        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .renew_one(&claim, LeaseRequest::Renew, TIMEOUT)
         .await
         .unwrap();
     settle().await;
     f.remove_key_at(1);
     f.quorum
-        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .renew_one(&claim, LeaseRequest::Renew, TIMEOUT)
         .await
         .unwrap();
     settle().await;

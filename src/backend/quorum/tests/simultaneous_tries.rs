@@ -34,7 +34,14 @@ async fn outcomes(race: &Race) -> Vec<Outcome> {
         let attempt = host.quorum.try_acquire(&claim, fences, TIMEOUT);
         let outcome = match attempt.await {
             Ok(Attempt::Granted { .. }) => return Outcome::Won,
-            Ok(_) if !host.quorum.is_undecided(&claim) => Outcome::Refused,
+            Ok(_)
+                if !host
+                    .quorum
+                    .yielded(&claim)
+                    .is_some_and(|it| it.is_undecided) =>
+            {
+                Outcome::Refused
+            }
             _ => Outcome::MustRetry,
         };
         if host.quorum.release_in_doubt(&claim).is_some() {

@@ -159,7 +159,7 @@ async fn only_a_call_that_loses_a_split_vote_pauses() {
         let claim = f.claim(&ours);
         let attempt = f.quorum.try_acquire(&claim, Fences::floor(1), TIMEOUT);
         assert!(matches!(attempt.await, Ok(Attempt::NotGranted { .. })));
-        assert_eq!(f.quorum.pause_after_refusal(&claim), expected);
+        assert_eq!(f.quorum.yielded(&claim).map(|it| it.pause), expected);
     }
 }
 
@@ -299,7 +299,7 @@ async fn is_undecided(f: &Fixture, value: &str) -> bool {
     let claim = f.claim(value);
     let attempt = f.quorum.try_acquire(&claim, Fences::floor(1), TIMEOUT);
     assert!(matches!(attempt.await, Ok(Attempt::NotGranted { .. })));
-    f.quorum.is_undecided(&claim)
+    f.quorum.yielded(&claim).is_some_and(|it| it.is_undecided)
 }
 
 /// The first call may have given up, because it saw this one on a majority.

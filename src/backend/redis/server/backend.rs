@@ -15,8 +15,8 @@ use crate::backend::redis::server::Server;
 use crate::backend::reply::{Committed, MultiKeyReply, WatchReply};
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, IfTaken, IfWaiters, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing,
-    MAX_KEYS_PER_REQUEST, MAX_LEASES_PER_REQUEST, PatientClaim, Replies,
+    HeartbeatReply, IfTaken, IfWaiters, InheritedPlace, KeepReply, LeaseRequest, LeaseStatus,
+    Listing, MAX_KEYS_PER_REQUEST, MAX_LEASES_PER_REQUEST, PatientClaim, Replies,
 };
 use crate::types::holder::Holders;
 use crate::types::key::Key;
@@ -94,20 +94,24 @@ impl Backend for Server {
         Some(releases.collect())
     }
 
-    fn renew<'a>(
+    fn renew_or_check<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
-        listen: Listen,
+        request: LeaseRequest,
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
         Replies::in_groups(
             claims,
             MAX_LEASES_PER_REQUEST,
-            |claim| self.renewal_group(claim),
-            |group| async move { self.renew_group(&group, None, timeout).await },
-            move |claim| match claim.kind {
-                Kind::Mutex => Box::pin(self.renew_mutex(claim, listen, None, timeout)),
-                _ => Box::pin(self.renew_one_shared(claim, None, timeout)),
+            |claim| self.lease_group(claim, request),
+            |group| async move {
+                self.renew_or_check_group(&group, request, None, timeout)
+                    .await
+            },
+            move |claim| match (request, claim.kind) {
+                (LeaseRequest::Check, Kind::Mutex) => Box::pin(self.check_mutex(claim, timeout)),
+                (LeaseRequest::Check, _) => Box::pin(self.check_shared(claim, timeout)),
+                _ => Box::pin(self.renew_one(claim, request, None, timeout)),
             },
         )
     }
@@ -120,28 +124,9 @@ impl Backend for Server {
         Replies::in_groups(
             claims,
             MAX_LEASES_PER_REQUEST,
-            |patient| self.renewal_group(&patient.claim),
+            |patient| self.lease_group(&patient.claim, LeaseRequest::Renew),
             |group| async move { self.renew_group_patiently(&group, timeout).await },
             move |patient| Box::pin(self.renew_one_patiently(patient, timeout)),
-        )
-    }
-
-    fn check<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
-        timeout: Duration,
-    ) -> Replies<'a, LeaseStatus> {
-        Replies::in_groups(
-            claims,
-            MAX_LEASES_PER_REQUEST,
-            // Don't group shared locks. We get no change notifications for them, so they are rarely
-            // checked.
-            |claim| self.slot(&claim.key).filter(|_| claim.kind == Kind::Mutex),
-            |group| async move { self.check_mutexes(&group, timeout).await },
-            move |claim| match claim.kind {
-                Kind::Mutex => Box::pin(self.check_mutex(claim, timeout)),
-                _ => Box::pin(self.check_shared(claim, timeout)),
-            },
         )
     }
 

@@ -24,7 +24,10 @@ impl Backend for Faulty {
     ) -> BackendFuture<'a, Committed> {
         self.request_uncounted("commit", timeout, async move {
             for (index, claim) in claims.iter().enumerate() {
-                let status = self.memory.check(slice::from_ref(claim), timeout).only();
+                let status = self
+                    .memory
+                    .renew_or_check(slice::from_ref(claim), LeaseRequest::Check, timeout)
+                    .only();
                 if let LeaseStatus::Lost(reason) = status.await? {
                     return Ok(Committed::NotOurs(index, reason));
                 }
@@ -94,16 +97,25 @@ impl Backend for Faulty {
         Some(vec![tokio::spawn(release)])
     }
 
-    fn renew<'a>(
+    fn renew_or_check<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
-        listen: Listen,
+        request: LeaseRequest,
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
         Replies::individually(claims, |claim| {
             let claims = slice::from_ref(claim);
-            let call = async move { self.memory.renew(claims, listen, timeout).only().await };
-            self.request("renew", |state| &mut state.renewals, timeout, REMOVED, call)
+            let call = async move {
+                self.memory
+                    .renew_or_check(claims, request, timeout)
+                    .only()
+                    .await
+            };
+            if request == LeaseRequest::Check {
+                self.request("check", |state| &mut state.checks, timeout, REMOVED, call)
+            } else {
+                self.request("renew", |state| &mut state.renewals, timeout, REMOVED, call)
+            }
         })
     }
 
@@ -115,20 +127,13 @@ impl Backend for Faulty {
     ) -> Replies<'a, LeaseStatus> {
         Replies::individually(claims, |patient| {
             let claims = slice::from_ref(&patient.claim);
-            let call = async move { self.memory.renew(claims, Listen::Yes, timeout).only().await };
+            let call = async move {
+                self.memory
+                    .renew_or_check(claims, LeaseRequest::Renew, timeout)
+                    .only()
+                    .await
+            };
             self.request_uncounted("renew_patiently", timeout, call)
-        })
-    }
-
-    fn check<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
-        timeout: Duration,
-    ) -> Replies<'a, LeaseStatus> {
-        Replies::individually(claims, |claim| {
-            let claims = slice::from_ref(claim);
-            let call = async move { self.memory.check(claims, timeout).only().await };
-            self.request("check", |state| &mut state.checks, timeout, REMOVED, call)
         })
     }
 

@@ -23,8 +23,8 @@ use crate::backend::memory::Memory;
 use crate::backend::reply::{Committed, MultiKeyReply};
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
-    HeartbeatReply, IfTaken, IfWaiters, InheritedPlace, KeepReply, LeaseStatus, Listen, Listing,
-    PatientClaim, Replies,
+    HeartbeatReply, IfTaken, IfWaiters, InheritedPlace, KeepReply, LeaseRequest, LeaseStatus,
+    Listing, PatientClaim, Replies,
 };
 use crate::error::{Cause, Fault, LostReason};
 use crate::types::holder::{Holder, Holders};

@@ -1,5 +1,5 @@
-//! Sends patient renewals (`engine/watchdog/patient.rs`), and stops waiting for replies that are no longer
-//! of use.
+//! Sends patient renewals (`engine/watchdog/patient.rs`), and stops waiting for replies that are
+//! no longer of use.
 
 use std::io;
 use std::slice;
@@ -11,9 +11,8 @@ use tokio::time::{Instant, sleep_until};
 use crate::backend::grouping::GroupReply;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::server::Server;
-use crate::backend::{LeaseStatus, Listen, PatientClaim};
+use crate::backend::{LeaseRequest, LeaseStatus, PatientClaim};
 use crate::error::Fault;
-use crate::types::kind::Kind;
 
 impl Server {
     pub(crate) async fn renew_one_patiently(
@@ -21,14 +20,8 @@ impl Server {
         patient: &PatientClaim,
         timeout: Duration,
     ) -> Result<LeaseStatus, Fault> {
-        let (claim, group) = (&patient.claim, slice::from_ref(patient));
-        let patient = Some(group);
-        let renewal = async {
-            match claim.kind {
-                Kind::Mutex => self.renew_mutex(claim, Listen::Yes, patient, timeout).await,
-                _ => self.renew_one_shared(claim, patient, timeout).await,
-            }
-        };
+        let group = slice::from_ref(patient);
+        let renewal = self.renew_one(&patient.claim, LeaseRequest::Renew, Some(group), timeout);
         self.while_useful(group, timeout, renewal).await
     }
 
@@ -39,7 +32,7 @@ impl Server {
         timeout: Duration,
     ) -> GroupReply<LeaseStatus> {
         let claims: Vec<_> = group.iter().map(|one| Arc::clone(&one.claim)).collect();
-        let renewal = self.renew_group(&claims, Some(group), timeout);
+        let renewal = self.renew_or_check_group(&claims, LeaseRequest::Renew, Some(group), timeout);
         self.while_useful(group, timeout, renewal).await
     }
 

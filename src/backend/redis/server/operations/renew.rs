@@ -15,7 +15,7 @@ use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::{CallProgress, ScriptCall};
 use crate::backend::redis::server::reply::{Confirmed, Reply, remaining};
-use crate::backend::{Claim, LeaseStatus, Listen, PatientClaim};
+use crate::backend::{Claim, LeaseRequest, LeaseStatus, PatientClaim};
 use crate::error::{Fault, LostReason};
 use crate::types::kind::Kind;
 use crate::types::options::whole_millis;
@@ -29,42 +29,57 @@ const CHECK_STOLEN: i64 = -3;
 const UNREADABLE: i64 = -4;
 
 impl Server {
-    /// Returns a value that is the same for claims that can be renewed in one request.
-    pub(crate) fn renewal_group(&self, claim: &Claim) -> Option<impl Ord + use<>> {
-        Some((self.slot(&claim.key)?, claim.kind == Kind::Mutex))
+    /// Returns a value that is the same for claims that can share a request.
+    pub(crate) fn lease_group(
+        &self,
+        claim: &Claim,
+        request: LeaseRequest,
+    ) -> Option<(usize, bool)> {
+        let is_mutex = claim.kind == Kind::Mutex;
+        // We get no change notifications for shared locks, so they are rarely checked.
+        if request == LeaseRequest::Check && !is_mutex {
+            return None;
+        }
+        Some((self.slot(&claim.key)?, is_mutex))
     }
 
-    /// Renews the claims of one [`renewal_group`](Self::renewal_group).
-    pub(crate) async fn renew_group(
+    /// Sends one request for the claims of a [`lease_group`](Self::lease_group).
+    pub(in crate::backend) async fn renew_or_check_group(
         &self,
         claims: &[Arc<Claim>],
+        request: LeaseRequest,
         patient: Option<&[PatientClaim]>,
         timeout: Duration,
     ) -> GroupReply<LeaseStatus> {
-        match claims[0].kind {
-            Kind::Mutex => self.renew_mutexes(claims, patient, timeout).await,
+        match (request, claims[0].kind) {
+            (LeaseRequest::Check, _) => self.check_mutexes(claims, timeout).await,
+            (_, Kind::Mutex) => self.renew_mutexes(claims, patient, timeout).await,
             _ => self.renew_shared(claims, patient, timeout).await,
         }
     }
 
-    /// Extends the TTL of a mutex's key if it still holds the claim's value.
-    pub(crate) async fn renew_mutex(
+    /// Extends a lease if the claim still holds the lock.
+    pub(crate) async fn renew_one(
         &self,
         claim: &Arc<Claim>,
-        listen: Listen,
+        request: LeaseRequest,
         patient: Option<&[PatientClaim]>,
         timeout: Duration,
     ) -> Result<LeaseStatus, Fault> {
+        let claims = slice::from_ref(claim);
+        if claim.kind != Kind::Mutex {
+            let statuses = Box::pin(self.renew_shared(claims, patient, timeout)).await?;
+            return Ok(statuses[0].expect("only the loss of another lease leaves a status open"));
+        }
         let deadline = Instant::now() + timeout;
         let keys = [&**claim.key.name()];
         let ttl = self.renewal_ttl(claim);
         let arguments = value_and_ttl(claim, ttl);
         let call = ScriptCall {
-            wants_tracking: listen == Listen::Yes,
+            wants_tracking: request == LeaseRequest::Renew,
             patient,
             ..ScriptCall::new(Script::Renew, &keys, &arguments)
         };
-        let claims = slice::from_ref(claim);
         let on_progress = |progress: CallProgress<'_>| {
             count_renewal(claims, progress);
             if call.wants_tracking {
@@ -77,7 +92,7 @@ impl Server {
 
     /// Renews several mutexes. The result is `None` for each one that was not extended, because the
     /// script does not determine why.
-    pub(in crate::backend) async fn renew_mutexes(
+    async fn renew_mutexes(
         &self,
         claims: &[Arc<Claim>],
         patient: Option<&[PatientClaim]>,
@@ -104,27 +119,9 @@ impl Server {
         Ok(statuses.collect())
     }
 
-    pub(crate) async fn renew_one_shared(
-        &self,
-        claim: &Arc<Claim>,
-        patient: Option<&[PatientClaim]>,
-        timeout: Duration,
-    ) -> Result<LeaseStatus, Fault> {
-        let deadline = Instant::now() + timeout;
-        let claims = slice::from_ref(claim);
-        let ttl = self.renewal_ttl(claim);
-        let reply = self
-            .send_shared_renewal(claims, &[ttl], patient, timeout)
-            .await?;
-        let status = renewal_status(&reply, ttl, deadline).await?;
-        if counts(patient, 0) {
-            self.remove_if_lost(&reply.connection, claim, status);
-        }
-        Ok(status)
-    }
-
-    /// Renews several leases on shared locks. The result is `None` for each one that needs its own
-    /// request.
+    /// Renews leases on shared locks. The result is `None` for each one that needs its own request.
+    ///
+    /// This does not track the keys, because every renewal would then notify all of the other holders.
     async fn renew_shared(
         &self,
         claims: &[Arc<Claim>],
@@ -133,40 +130,23 @@ impl Server {
     ) -> GroupReply<LeaseStatus> {
         let deadline = Instant::now() + timeout;
         let ttls = self.renewal_ttls(claims);
-        let reply = self
-            .send_shared_renewal(claims, &ttls, patient, timeout)
-            .await?;
+        let arguments = values_and_ttls(claims, &ttls);
+        let on_progress = |progress: CallProgress<'_>| count_renewal(claims, progress);
+        let script = Script::SharedRenew;
+        let called =
+            self.call_with_weights(script, claims, arguments, patient, timeout, on_progress);
+        let reply = called.await?;
         let statuses = renewal_statuses(&reply, &ttls, deadline).await?;
+        // The caller is going to discard the other replies (M3).
+        let is_wanted = |index: usize| patient.is_none_or(|claims| claims[index].is_wanted());
         for (index, status) in statuses.iter().enumerate() {
             if let Some(status) = status
-                && counts(patient, index)
+                && is_wanted(index)
             {
                 self.remove_if_lost(&reply.connection, &claims[index], *status);
             }
         }
         Ok(statuses)
-    }
-
-    /// Sends a renewal for shared locks. It does not request change notifications, because every
-    /// renewal would then notify all of the other holders.
-    async fn send_shared_renewal(
-        &self,
-        claims: &[Arc<Claim>],
-        ttls: &[Duration],
-        patient: Option<&[PatientClaim]>,
-        timeout: Duration,
-    ) -> Result<Reply, Fault> {
-        let arguments = values_and_ttls(claims, ttls);
-        let on_progress = |progress: CallProgress<'_>| count_renewal(claims, progress);
-        self.call_with_weights(
-            Script::SharedRenew,
-            claims,
-            arguments,
-            patient,
-            timeout,
-            on_progress,
-        )
-        .await
     }
 
     /// Returns the TTL that a renewal should request now.
@@ -200,7 +180,7 @@ impl Server {
     }
 
     /// Checks several mutexes. The result is `None` for each one whose key could not be read.
-    pub(in crate::backend) async fn check_mutexes(
+    async fn check_mutexes(
         &self,
         claims: &[Arc<Claim>],
         timeout: Duration,
@@ -272,19 +252,16 @@ async fn renewal_statuses(
     let numbers = reply.numbers(ttls.len())?;
     let confirmed = if numbers.iter().all(|number| *number == EXTENDED) {
         Some(reply.confirm(deadline).await?)
-    } else {
+    } else if numbers.contains(&EXTENDED) {
         reply.confirm(deadline).now_or_never().and_then(Result::ok)
+    } else {
+        None
     };
     let status = |(number, ttl): (i64, &Duration)| match number {
         EXTENDED => confirmed.map(|confirmed| extended(confirmed, *ttl)),
         _ => Some(not_extended(number)),
     };
     Ok(numbers.into_iter().zip(ttls).map(status).collect())
-}
-
-/// Returns `false` if the caller is going to discard the reply for the claim at `index` (M3).
-fn counts(patient: Option<&[PatientClaim]>, index: usize) -> bool {
-    patient.is_none_or(|claims| claims[index].is_wanted())
 }
 
 fn extended(confirmed: Confirmed, ttl: Duration) -> LeaseStatus {
