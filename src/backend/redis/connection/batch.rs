@@ -139,22 +139,14 @@ impl Batches {
     /// of `caller.reply`.
     pub(crate) async fn call(
         self: &Arc<Self>,
-        mut caller: Caller,
+        caller: Caller,
         reply: oneshot::Receiver<CallerReply>,
     ) -> CallerReply {
-        let before = self.health.snapshot();
-        let deadline = before.extend_deadline(caller.deadline);
-        caller.deadline = deadline;
-        let collected = Instant::now();
+        let deadline = caller.deadline;
         self.collect(caller);
-        tokio::select! {
-            biased;
-            reply = reply => {
-                let why = "the connection's tokio runtime has shut down";
-                reply.unwrap_or_else(|_| Err(self.health.no_reply(why)))
-            }
-            () = self.health.timed_out(collected, deadline) => Err(self.health.give_up(before)),
-        }
+        let reply = self.health.shared_outcome(reply, deadline).await?;
+        let why = "the connection's tokio runtime has shut down";
+        reply.unwrap_or_else(|_| Err(self.health.no_reply(why)))
     }
 
     /// Queues a caller for the next batch. The first caller spawns the task that sends the batch.
@@ -265,8 +257,7 @@ impl Batches {
         let deadlines = callers.iter().map(|caller| caller.deadline);
         let deadline = deadlines.max().unwrap_or_else(Instant::now);
         let mut releases = Vec::new();
-        let before = self.health.snapshot();
-        let replies = match self.health.reply(reply_to(request), before, deadline).await {
+        let replies = match self.health.reply(reply_to(request), deadline).await {
             Ok(Value::Array(replies)) => replies.into_iter().map(Ok).collect(),
             Ok(Value::Int(ALL_DONE)) => vec![Ok(Value::Int(ALL_DONE)); callers.len()],
             Ok(_) => Vec::new(),

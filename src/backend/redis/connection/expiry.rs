@@ -46,7 +46,7 @@ impl<'a> Expiry<'a> {
         wait: Option<WaitRequest>,
         deadline: Instant,
     ) -> Result<Value, Failure> {
-        let deadline = connection.health.snapshot().extend_deadline(deadline);
+        let deadline = deadline.max(connection.health.earliest_deadline());
         // Allow for a backlog, or resending the expired commits would keep it from shrinking.
         let backlog = (2 * connection.health.round_trip()).min(MAX_BACKLOG_WAIT);
         let deadline = deadline.max(Instant::now() + backlog);

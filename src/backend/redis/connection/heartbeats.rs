@@ -125,9 +125,7 @@ impl Heartbeat {
         sender: GroupSender,
         deadline: Instant,
     ) -> MemberReply {
-        let (connection, health) = (&self.connection, &self.connection.health);
-        let before = health.snapshot();
-        let (joined, deadline) = (Instant::now(), before.extend_deadline(deadline));
+        let connection = &self.connection;
         let (reply, receiver) = oneshot::channel();
         let member = Member {
             claim: Arc::clone(claim),
@@ -144,11 +142,8 @@ impl Heartbeat {
             let task = sender.run(Arc::clone(connection), self.lock.clone());
             connection.transport.spawn_for_any_worker(task);
         }
-        tokio::select! {
-            biased;
-            reply = receiver => reply.unwrap_or(Ok(None)),
-            () = health.timed_out(joined, deadline) => Err(health.give_up(before)),
-        }
+        let reply = connection.health.shared_outcome(receiver, deadline).await?;
+        reply.unwrap_or(Ok(None))
     }
 }
 
@@ -273,13 +268,8 @@ impl Group {
             return Ok(Vec::new());
         };
         let deadlines = self.members.iter().map(|member| member.deadline);
-        let before = connection.health.snapshot();
-        let deadline = before.extend_deadline(deadlines.fold(Instant::now(), Instant::max));
-        match connection
-            .health
-            .reply(reply_to(request), before, deadline)
-            .await
-        {
+        let deadline = deadlines.fold(Instant::now(), Instant::max);
+        match connection.health.reply(reply_to(request), deadline).await {
             Ok(Value::Array(items)) if items.len() == self.members.len() + 2 => Ok(items),
             Err(Failure::Fault(fault)) if !fault.is_error_reply() => Err(fault),
             Err(Failure::NoScript(_)) => {

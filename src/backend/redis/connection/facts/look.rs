@@ -122,15 +122,9 @@ impl Connection {
         self: &Arc<Self>,
         deadline: Instant,
     ) -> Result<Arc<ServerInfo>, Fault> {
-        let (before, requested) = (self.health.snapshot(), Instant::now());
         let outcome = self.spawn_look(deadline);
-        tokio::select! {
-            biased;
-            outcome = outcome.wait() => outcome.clone().map(|()| self.info()),
-            () = self.health.timed_out(requested, before.extend_deadline(deadline)) => {
-                Err(self.health.give_up(before))
-            }
-        }
+        let outcome = self.health.shared_outcome(outcome.wait(), deadline).await?;
+        outcome.clone().map(|()| self.info())
     }
 
     /// Starts a look, unless one is in flight. It has its own task, so that no caller depends on another

@@ -135,13 +135,8 @@ impl Connection {
         let Some(deadline) = deadline else {
             return outcome.await;
         };
-        let (before, requested_at) = (self.health.snapshot(), Instant::now());
         let deadline = self.allow_for_wait(required, deadline);
-        tokio::select! {
-            biased;
-            outcome = outcome => outcome,
-            () = self.health.timed_out(requested_at, deadline) => Err(self.health.give_up(before)),
-        }
+        self.health.shared_outcome(outcome, deadline).await?
     }
 
     /// Extends a deadline by as much as a `WAIT` can take, so that even a caller with little time left
