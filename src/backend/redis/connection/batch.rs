@@ -26,7 +26,7 @@ use std::iter;
 use std::mem;
 use std::mem::DropGuard;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -40,7 +40,7 @@ use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::replicas::wait::WaitRequest;
 use crate::backend::redis::connection::transport::{Request, Transport, reply_to};
 use crate::backend::redis::errors::failure::Failure;
-use crate::backend::redis::script::{Argument, Script, Scripts, ServerMode};
+use crate::backend::redis::script::{Argument, Script, ScriptLoads, Scripts, ServerMode};
 use crate::error::Fault;
 use crate::types::key::Key;
 use crate::util::panic::catch_panic;
@@ -70,8 +70,7 @@ pub(crate) struct Batches {
     /// The number of callers that are collected or being submitted. It is usually zero, which lets
     /// most requests skip both locks.
     unsent: AtomicUsize,
-    /// Set after a `NOSCRIPT` error, so that the next batch includes the script's source.
-    is_script_unknown: AtomicBool,
+    script_loads: Arc<ScriptLoads>,
 }
 
 /// A task that is waiting for its reply from a batch.
@@ -115,7 +114,11 @@ pub(crate) struct InFlightGuard {
 }
 
 impl Batches {
-    pub(super) fn new(transport: Transport, health: Arc<Health>) -> Arc<Self> {
+    pub(super) fn new(
+        transport: Transport,
+        health: Arc<Health>,
+        script_loads: Arc<ScriptLoads>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             transport,
             health,
@@ -123,7 +126,7 @@ impl Batches {
             collected: Mutex::default(),
             sending: Mutex::default(),
             unsent: AtomicUsize::new(0),
-            is_script_unknown: AtomicBool::new(false),
+            script_loads,
         })
     }
 
@@ -221,7 +224,7 @@ impl Batches {
         let script = callers[0].scripts.get(Script::Batch);
         let keys = batch_keys(callers);
         let arguments = batch_arguments(callers);
-        let command = if self.is_script_unknown.swap(false, Ordering::Relaxed) {
+        let command = if self.script_loads.begin_once(Script::Batch) {
             script.eval(&keys, &arguments, NO_CHANNEL)
         } else {
             script.evalsha(&keys, &arguments, NO_CHANNEL)
@@ -264,7 +267,7 @@ impl Batches {
             Err(Failure::NoScript(_)) => {
                 // Another batch may have loaded the script by now, but sending it twice is
                 // harmless.
-                self.is_script_unknown.store(true, Ordering::Relaxed);
+                self.script_loads.forget(Script::Batch);
                 releases = callers.split_off(count_acquires(&callers));
                 Vec::new()
             }

@@ -21,7 +21,6 @@ use std::collections::HashMap;
 use std::iter;
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -62,8 +61,6 @@ type MemberReply = Result<Option<(Value, Moment)>, Fault>;
 #[derive(Default)]
 pub(super) struct Heartbeats {
     crowds: Mutex<HashMap<LockId, Crowd>>,
-    /// While this is not set, the next group includes the script's source.
-    is_script_sent: AtomicBool,
 }
 
 /// The heartbeats for one lock.
@@ -234,11 +231,10 @@ impl GroupSender {
         }
         let keys = members[0].claim.key.shared();
         let script = self.scripts.get(Script::SharedHeartbeats);
-        let is_script_sent = &connection.heartbeats.is_script_sent;
-        if is_script_sent.swap(true, Ordering::Relaxed) {
-            script.evalsha(&keys, &arguments, channel)
-        } else {
+        if connection.script_loads.begin_once(Script::SharedHeartbeats) {
             script.eval(&keys, &arguments, channel)
+        } else {
+            script.evalsha(&keys, &arguments, channel)
         }
     }
 }
@@ -273,8 +269,7 @@ impl Group {
             Ok(Value::Array(items)) if items.len() == self.members.len() + 2 => Ok(items),
             Err(Failure::Fault(fault)) if !fault.is_error_reply() => Err(fault),
             Err(Failure::NoScript(_)) => {
-                let is_script_sent = &connection.heartbeats.is_script_sent;
-                is_script_sent.store(false, Ordering::Relaxed);
+                connection.script_loads.forget(Script::SharedHeartbeats);
                 Ok(Vec::new())
             }
             // The members' own calls follow redirections, log in again and explain errors.
@@ -287,6 +282,7 @@ impl Group {
 mod tests {
     use futures_util::FutureExt;
     use futures_util::future::{BoxFuture, join};
+    use std::sync::atomic::{AtomicBool, Ordering};
     use tokio::io::{AsyncReadExt, DuplexStream};
 
     use super::*;

@@ -153,7 +153,8 @@ fn call(command: &str, script: &str, keys: &[&str], arguments: &[Argument], chan
     cmd
 }
 
-/// Records when each script's source was last sent on a connection after a `NOSCRIPT` error.
+/// Records when each script's source was last sent on a connection, so that a crowd of callers only
+/// sends it once.
 #[derive(Default)]
 pub(crate) struct ScriptLoads(Mutex<HashMap<Script, Moment>>);
 
@@ -167,6 +168,17 @@ impl ScriptLoads {
             sent.insert(script, now);
         }
         is_first
+    }
+
+    /// Like [`begin`](Self::begin), for a batch or a heartbeat group, which cannot simply be repeated
+    /// after `NOSCRIPT`. The first one on a connection includes the source, as does the first after
+    /// [`forget`](Self::forget).
+    pub(crate) fn begin_once(&self, script: Script) -> bool {
+        self.begin(script, Moment::default(), Moment::default())
+    }
+
+    pub(crate) fn forget(&self, script: Script) {
+        self.0.lock().remove(&script);
     }
 }
 
