@@ -19,17 +19,25 @@ use crate::backend::redis::errors::class::server_error;
 use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::errors::server_error::ServerError;
 
+/// Appends the arguments that depend on the connection, given the time of expiry on its server.
+type Complete = fn(&mut Cmd, &Connection, u128);
+
 /// Sets the expiry of the requests of one call to `commit`.
 pub(crate) struct Expiry<'a> {
     claim: &'a Claim,
+    complete: Complete,
     /// The commits that were cancelled before this call. Later ones must not starve it.
     cancelled: Option<CancelledCommits>,
 }
 
 impl<'a> Expiry<'a> {
-    pub(crate) fn new(claim: &'a Claim) -> Self {
+    pub(crate) fn new(claim: &'a Claim, complete: Complete) -> Self {
         let cancelled = *claim.cancelled_commits.lock();
-        Self { claim, cancelled }
+        Self {
+            claim,
+            complete,
+            cancelled,
+        }
     }
 
     /// Returns until when a commit on `connection` could overtake a cancelled one, if it still can.
@@ -37,7 +45,7 @@ impl<'a> Expiry<'a> {
         self.cancelled?.overtaken_until(connection.id())
     }
 
-    /// Appends the time of expiry to the command, and sends it. Once this returns, it cannot run.
+    /// Completes the command and sends it. Once this returns, it cannot run.
     pub(crate) async fn send(
         &self,
         connection: &Connection,
@@ -53,10 +61,10 @@ impl<'a> Expiry<'a> {
         let expiry = connection.server_time_by(deadline);
         let (Some(expiry), None) = (expiry, self.blocked_until(connection)) else {
             // This has already expired, so the script only checks the locks and returns the time.
-            command.arg(0);
+            (self.complete)(&mut command, connection, 0);
             return connection.send_after(prefix, command, None, deadline).await;
         };
-        command.arg(expiry);
+        (self.complete)(&mut command, connection, expiry);
         let on_cancel = DropGuard::new((), |()| {
             self.claim.on_commit_cancelled(connection.id(), deadline);
         });

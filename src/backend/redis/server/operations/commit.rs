@@ -18,6 +18,7 @@ use std::time::Duration;
 use redis::{Arg, Cmd, Pipeline, Value};
 use tokio::time::{Instant, sleep_until};
 
+use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::expiry::Expiry;
 use crate::backend::redis::connection::facts::layout::Layout;
 use crate::backend::redis::connection::health::{MAX_BACKLOG_WAIT, MAX_IDLE};
@@ -69,7 +70,7 @@ impl Server {
                            needs them in one: give them a common hash tag";
             return Ok(Committed::Invalid(problem.to_owned()));
         }
-        let expiry = Expiry::new(&claims[0]);
+        let expiry = Expiry::new(&claims[0], append_last_arguments);
         let mut resends = 0;
         loop {
             let began = Instant::now();
@@ -178,6 +179,11 @@ impl Server {
         let called = self.call_at_most_once(call, MAX_IDLE, timeout);
         Ok(called.await?)
     }
+}
+
+/// Appends the arguments of `commit.lua` that can change with each attempt.
+fn append_last_arguments(command: &mut Cmd, connection: &Connection, expiry: u128) {
+    command.arg(connection.replicas.is_required()).arg(expiry);
 }
 
 /// Returns the reason why Lua cannot run the pipeline, if there is one. We check this up front,
