@@ -27,7 +27,7 @@ pub(super) enum Verdict {
 }
 
 impl Verdict {
-    fn into_holders(self) -> Result<Holders, Fault> {
+    pub(super) fn into_holders(self) -> Result<Holders, Fault> {
         match self {
             Self::Agreed(holders) => Ok(holders),
             Self::Undecided { fault, .. } => Err(fault),
@@ -50,19 +50,11 @@ impl Survey {
 }
 
 impl Quorum {
-    /// Returns the holder that a majority agrees on. Intended for a waiter that will ask again.
+    /// Finds the holder that a majority agrees on, and whether the queues are deadlocked. Intended for a
+    /// waiter that will ask again.
     ///
     /// This only waits briefly for an unresponsive server. The replies disagree whenever the lock
     /// changes hands between them, and that is exactly when the next waiter needs to act quickly.
-    pub(super) async fn holder(
-        &self,
-        key: &Arc<Key>,
-        timeout: Duration,
-    ) -> Result<Option<Holder>, Fault> {
-        self.survey(key, timeout).await?.into_holder()
-    }
-
-    /// Like [`holder`](Self::holder), but also reports whether the queues are deadlocked.
     pub(super) async fn survey(&self, key: &Arc<Key>, timeout: Duration) -> Result<Survey, Fault> {
         let requests = self.send_to_all(|server| {
             let key = Arc::clone(key);
@@ -76,21 +68,16 @@ impl Quorum {
         self.agree_on_holders(requests, Stragglers::Skip).await
     }
 
-    /// Asks every server for the holder and the waiters. See
-    /// [`agree_on_holders`](Self::agree_on_holders).
-    pub(super) async fn mutex_holders(
+    /// Returns the holder that a [`survey`](Self::survey) finds.
+    pub(super) async fn holder(
         &self,
         key: &Arc<Key>,
-        max_waiters: usize,
         timeout: Duration,
-    ) -> Result<Holders, Fault> {
-        self.query_holders(key, max_waiters, timeout)
-            .await?
-            .into_holders()
+    ) -> Result<Option<Holder>, Fault> {
+        self.survey(key, timeout).await?.into_holder()
     }
 
-    /// Like [`mutex_holders`](Self::mutex_holders), but returns the possible holders if the replies
-    /// are inconclusive.
+    /// Asks every server for the holder and the waiters.
     pub(super) async fn query_holders(
         &self,
         key: &Arc<Key>,
@@ -110,7 +97,7 @@ impl Quorum {
         Ok(survey.verdict)
     }
 
-    /// Like [`mutex_holders`](Self::mutex_holders), but also asks to be notified when the key
+    /// Like [`query_holders`](Self::query_holders), but also asks to be notified when the key
     /// changes. The servers that replied form a majority, so the next holder must write to at least
     /// one of them.
     pub(super) async fn watch_mutex(

@@ -15,7 +15,7 @@ use crate::backend::quorum::Quorum;
 use crate::backend::quorum::claim_state::{Vote, state_of};
 use crate::backend::quorum::majority::{Stragglers, nth_smallest_ttl};
 use crate::backend::quorum::repair::FIRST_REPAIR_DELAY;
-use crate::backend::quorum::server::QuorumServer;
+use crate::backend::quorum::server::{OvertakenByRepair, QuorumServer};
 use crate::backend::redis::dial::distinct_servers::DuplicateServer;
 use crate::backend::server_health::Access;
 use crate::backend::timeout::pause_aware_timeout;
@@ -352,11 +352,6 @@ async fn read_late_votes(
     }
     pending().await
 }
-
-/// The error for a request for a vote that may have found the key of its own claim's repair.
-#[derive(Debug, thiserror::Error)]
-#[error("a repair reached the server before the request for its vote")]
-pub(super) struct OvertakenByRepair;
 
 /// Asks one server for its vote.
 ///

@@ -49,17 +49,8 @@ pub(super) struct WaiterEntry {
 }
 
 impl WaiterEntry {
-    /// Stops announcements of the claim's nomination from waking the waiter.
-    pub(super) fn mark_notified(&self) {
-        self.set_notified(true);
-    }
-
-    /// Lets the next announcement of the claim's nomination wake the waiter.
-    pub(super) fn clear_notified(&self) {
-        self.set_notified(false);
-    }
-
-    fn set_notified(&self, is_notified: bool) {
+    /// While this is set, announcements of the claim's nomination do not wake the waiter.
+    pub(super) fn set_notified(&self, is_notified: bool) {
         let mut waiting = self.waiters.waiting.lock();
         waiting.insert(Arc::clone(&self.value), is_notified);
     }
