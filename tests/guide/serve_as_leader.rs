@@ -2,7 +2,7 @@
 async fn serve(
     campaign: Arc<Campaign>,
     stop: CancellationToken,
-    step: impl AsyncFn(&Term), // each step must finish within the TTL
+    step: impl AsyncFn(&Term),
 ) -> Result<(), Error> {
     while let Some(elected) = stop.run_until_cancelled(campaign.elected()).await {
         let term = match elected {
@@ -10,16 +10,8 @@ async fn serve(
             Err(Error::Refused { .. }) => continue,
             term => term?,
         };
-        let work = async {
-            while !stop.is_cancelled() {
-                step(&term).await;
-                // After any other error, the term lasts until its deadline.
-                if let Err(Error::Lost(_)) = term.renew().await {
-                    break;
-                }
-            }
-        };
-        let _ = term.run_until_ended(work).await; // when the term ends, the campaign rejoins the queue
+        // When the term ends, this drops the work, and the campaign rejoins the queue.
+        let _ = term.run_until_ended(lead(&term, &stop, &step)).await;
     }
     Ok(())
 }

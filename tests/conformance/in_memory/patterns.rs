@@ -11,6 +11,8 @@ const PAGE: &str = include_str!("../../../docs/patterns.md");
 fn the_tested_recipes_are_the_ones_in_the_guide() {
     for recipe in [
         include_str!("../../guide/serve_as_leader.rs"),
+        include_str!("../../guide/lead.rs"),
+        include_str!("../../guide/lead_and_renew.rs"),
         include_str!("../../guide/fill_cache.rs"),
     ] {
         assert!(
@@ -28,8 +30,88 @@ mod leader {
     use tokio::time::sleep;
 
     include!("../../guide/serve_as_leader.rs");
+    include!("../../guide/lead.rs");
 
     const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn steps_that_never_wait_stop_with_the_term() -> Result<(), Error> {
+        let campaign = Arc::new(InMemory::new().locker().mutex("lock:leader").campaign());
+        let step = async |term: &Term| {
+            assert!(!term.has_ended());
+            campaign.step_down();
+        };
+        let service = serve(campaign.clone(), CancellationToken::new(), step);
+        tokio::time::timeout(SECOND, service)
+            .await
+            .unwrap_or(Ok(()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_work_resumes_after_a_long_outage() {
+        let store = InMemory::new();
+        let campaign = Arc::new(store.locker().mutex("lock:leader").campaign());
+        let (stepped, mut steps) = tokio::sync::watch::channel(());
+        let step = async move |_: &Term| {
+            stepped.send_replace(());
+            sleep(SECOND).await;
+        };
+        tokio::spawn(serve(campaign, CancellationToken::new(), step));
+        for is_available in [true, false, true] {
+            store.set_available(is_available);
+            sleep(60 * SECOND).await;
+            steps.mark_unchanged();
+            sleep(5 * SECOND).await;
+            assert_eq!(steps.has_changed().unwrap(), is_available);
+        }
+    }
+}
+
+mod leader_that_renews_its_own_term {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use redlease::{Campaign, CancellationToken, Error, InMemory, Term};
+    use tokio::time::sleep;
+
+    include!("../../guide/serve_as_leader.rs");
+    include!("../../guide/lead_and_renew.rs");
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_that_hangs_is_replaced_and_the_next_stops_gracefully() -> Result<(), Error> {
+        let store = InMemory::new();
+        let mut watch = store.locker().mutex("lock:leader").watch();
+        let mut next_leader = async || loop {
+            if let Some(leader) = watch.changed().await?.holders.pop() {
+                return Ok::<_, Error>(leader.owner);
+            }
+        };
+        let start = |address, step_time| {
+            let locker = store.locker();
+            let lock = locker.mutex("lock:leader").owner(address).auto_renew(false);
+            let (campaign, stop) = (Arc::new(lock.campaign()), CancellationToken::new());
+            let step = async move |_: &Term| sleep(step_time).await;
+            let service = tokio::spawn(serve(campaign.clone(), stop.clone(), step));
+            (locker, campaign, stop, service)
+        };
+
+        let _hangs = start("10.0.0.1:80", 3600 * SECOND);
+        assert_eq!(next_leader().await?.as_deref(), Some("10.0.0.1:80"));
+        let (locker, campaign, stop, service) = start("10.0.0.2:80", SECOND);
+        assert_eq!(next_leader().await?.as_deref(), Some("10.0.0.2:80"));
+        sleep(60 * SECOND).await;
+        assert!(campaign.is_leader());
+
+        // On SIGTERM, stop the work first. Closing the locker then lets the next candidate take over immediately.
+        stop.cancel();
+        service.await.expect("the service should not panic")?;
+        locker.close(SECOND).await?;
+        assert!(!campaign.is_leader());
+        assert_eq!(next_leader().await?.as_deref(), Some("10.0.0.1:80"));
+        Ok(())
+    }
 
     #[tokio::test(start_paused = true)]
     async fn steps_that_never_wait_stop_with_the_term() -> Result<(), Error> {
