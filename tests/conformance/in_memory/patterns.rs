@@ -1,4 +1,4 @@
-//! Edge cases of the recipes in `docs/patterns.md`. The page's own tests show their ordinary use.
+//! Runs the recipes in `docs/patterns.md`. The page also has its own test of an ordinary leader.
 
 #![expect(
     clippy::future_not_send,
@@ -14,6 +14,9 @@ fn the_tested_recipes_are_the_ones_in_the_guide() {
         include_str!("../../guide/lead.rs"),
         include_str!("../../guide/lead_and_renew.rs"),
         include_str!("../../guide/fill_cache.rs"),
+        include_str!("../../guide/run_if_due.rs"),
+        include_str!("../../guide/any_gpu.rs"),
+        include_str!("../../guide/partition_worker.rs"),
     ] {
         assert!(
             PAGE.contains(recipe),
@@ -166,6 +169,27 @@ mod cache {
     include!("../../guide/fill_cache.rs");
 
     #[tokio::test(start_paused = true)]
+    async fn after_a_failure_one_more_caller_loads() {
+        let (store, cache, loads) = (InMemory::new(), OnceLock::new(), std::cell::Cell::new(0));
+        let load = async || {
+            loads.set(loads.get() + 1);
+            sleep(Duration::from_secs(1)).await;
+            if loads.get() == 1 {
+                Err("the first load fails".into())
+            } else {
+                Ok(42)
+            }
+        };
+        let caller = || get(store.locker().mutex("lock:prices"), &cache, &load);
+        let (a, b, c, d) = tokio::join!(caller(), caller(), caller(), caller());
+        assert_eq!(
+            [a, b, c, d].into_iter().flatten().collect::<Vec<_>>(),
+            [42, 42, 42]
+        );
+        assert_eq!(loads.get(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn waiters_give_up_while_the_origin_is_down() {
         let (store, cache, start) = (InMemory::new(), OnceLock::new(), Instant::now());
         let load = async || {
@@ -176,5 +200,89 @@ mod cache {
         let (a, b, c) = tokio::join!(caller(), caller(), caller());
         assert!(a.is_err() && b.is_err() && c.is_err());
         assert!(start.elapsed() < Duration::from_secs(60)); // 90 s without the `wait_limit`
+    }
+}
+
+mod hourly {
+    use std::time::Duration;
+
+    use redlease::{Error, InMemory, Locker};
+    use tokio::time::sleep;
+
+    include!("../../guide/run_if_due.rs");
+
+    #[tokio::test(start_paused = true)]
+    async fn three_hosts_run_it_once_an_hour() -> Result<(), Error> {
+        let store = InMemory::new();
+        // The hosts' clocks are up to 20 minutes apart.
+        let hosts = [0, 90, 1200].map(|ahead| (store.locker(), ahead));
+        let mut runs = Vec::new();
+        for now in (0..6 * HOUR - 1200).step_by(300) {
+            for (locker, ahead) in &hosts {
+                run_if_due(locker, now + ahead, async |hour| runs.push(hour)).await?;
+            }
+            sleep(Duration::from_secs(300)).await;
+        }
+        assert_eq!(runs, [0, 1, 2, 3, 4, 5]);
+        Ok(())
+    }
+}
+
+mod any_resource {
+    use redlease::{Error, InMemory, LockGuard, Locker};
+    use tokio::task::JoinSet;
+
+    include!("../../guide/any_gpu.rs");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_ninth_caller_gets_the_one_that_becomes_free() -> Result<(), Error> {
+        let store = InMemory::new();
+        let mut held = std::collections::BTreeMap::new();
+        for _ in 0..8 {
+            let (gpu, guard) = any_gpu(store.locker()).await?;
+            assert!(held.insert(gpu, guard).is_none());
+        }
+        let ninth = tokio::spawn(any_gpu(store.locker()));
+        tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+        assert!(!ninth.is_finished());
+        held.remove(&5);
+        assert_eq!(ninth.await.unwrap()?.0, 5);
+        Ok(())
+    }
+}
+
+mod partitions {
+    use std::time::Duration;
+
+    use redlease::{Error, InMemory, Locker};
+    use tokio::task::JoinSet;
+    use tokio::time::sleep;
+
+    include!("../../guide/partition_worker.rs");
+
+    #[tokio::test(start_paused = true)]
+    async fn two_workers_take_over_from_the_third_and_survive_an_outage() -> Result<(), Error> {
+        let store = InMemory::new();
+        let workers = ["a", "b", "c"].map(|name| tokio::spawn(worker(store.locker(), name)));
+        sleep(Duration::from_secs(5)).await;
+        workers[0].abort();
+        sleep(Duration::from_secs(5)).await;
+        store.set_available(false);
+        sleep(Duration::from_secs(60)).await;
+        store.set_available(true);
+        sleep(Duration::from_secs(5)).await;
+
+        let mut owners = Vec::new();
+        for partition in 0..PARTITIONS {
+            let holder = store
+                .locker()
+                .mutex(format!("lock:partition:{partition}"))
+                .holder()
+                .await?;
+            owners.extend(holder.and_then(|holder| holder.owner));
+        }
+        owners.sort();
+        assert_eq!(owners.concat(), "bbbbcccc");
+        Ok(())
     }
 }
