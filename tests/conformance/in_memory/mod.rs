@@ -5,6 +5,7 @@ mod faults;
 mod jobs;
 mod patterns;
 mod paused_time;
+mod porting;
 mod processes;
 mod progress;
 mod settings;
