@@ -72,8 +72,8 @@ use crate::types::options::clamp_timeout;
 pub struct LockGuard {
     // Must be dropped before `lock`. Initialized by the first call to `ended`.
     end: OnceLock<FireEndOnDrop>,
-    // `LockGuard` does not implement `Drop` itself. The lock is released by the `Drop` impl of the
-    // `SingleKeyLock` or `MultiKeyLock` in this field; see `engine/release/on_drop.rs`.
+    // `LockGuard` does not implement `Drop` itself. The lock is released by the `Drop` impl of this
+    // field; see `engine/release/on_drop.rs`.
     pub(crate) lock: OwnedLock,
     // Must be dropped after `lock`, because it reports the release.
     _lifetime: GuardLifetime,
@@ -129,7 +129,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub fn keys(&self) -> impl ExactSizeIterator<Item = &str> {
-        let leases = self.lock.leases().iter();
+        let leases = self.lock.leases.iter();
         leases.map(|held| &**held.claim.key.name())
     }
 
@@ -154,7 +154,7 @@ impl LockGuard {
     /// ```
     #[must_use]
     pub fn value(&self) -> &str {
-        self.lock.value()
+        &self.lock.claim().value
     }
 
     /// Returns `true` if the lease has been lost.
@@ -760,7 +760,7 @@ impl LockGuard {
     pub async fn unlock_after(self, time: Duration) -> Result<(), Error> {
         if !time.is_zero() {
             let deadline = self.handle.clock.now() + clamp_timeout(time);
-            for held in self.lock.leases() {
+            for held in &self.lock.leases {
                 held.claim.set_min_hold(deadline);
             }
         }

@@ -10,7 +10,7 @@ use crate::acquire::wait::Wait;
 use crate::acquire::wait_in_process::LocalWaiter;
 use crate::acquire::{Contender, with_polls_recorded};
 use crate::backend::{Adoption, Feature};
-use crate::engine::{LockerCore, SingleKeyLock};
+use crate::engine::{LockerCore, OwnedLock};
 use crate::error::{Error, Fault, Lost};
 use crate::table::{Arrival, Entry};
 use crate::types::key::Key;
@@ -22,7 +22,7 @@ pub(crate) async fn adopt(
     key: &Arc<Key>,
     from: &str,
     options: &CheckedOptions,
-) -> Result<SingleKeyLock, Error> {
+) -> Result<OwnedLock, Error> {
     if let Err(why) = core.backend.supports(Feature::Adopt) {
         return Err(Error::invalid(Some(key.name()), why));
     }
@@ -37,7 +37,7 @@ pub(crate) async fn adopt(
 }
 
 impl Contender<'_> {
-    async fn adopt(mut self, from: &str) -> Result<SingleKeyLock, Error> {
+    async fn adopt(mut self, from: &str) -> Result<OwnedLock, Error> {
         loop {
             let fault = match self.adopt_once(from).await {
                 Ok(Adoption::Adopted { fences, deadline }) => {

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::acquire::Contender;
 use crate::backend::Voting;
 use crate::backend::retry::RetryBudget;
-use crate::engine::SingleKeyLock;
+use crate::engine::OwnedLock;
 use crate::error::Error;
 
 /// The timeout for a final attempt, which is made when the caller's own time limit has already
@@ -31,7 +31,7 @@ impl Contender<'_> {
     pub(super) async fn attempt_once_more(
         &mut self,
         voting: &dyn Voting,
-    ) -> Result<Option<SingleKeyLock>, Error> {
+    ) -> Result<Option<OwnedLock>, Error> {
         voting.take_over_undecided(&self.claim);
         if self.wait.end().is_some() {
             self.retry_budget = RetryBudget::for_acquire(FINAL_ATTEMPT_TIMEOUT, Instant::now());
@@ -60,7 +60,7 @@ impl Contender<'_> {
     /// Finishes a call whose wait has timed out. After a split vote, the lock may be free while the
     /// other contenders are giving up too, so each makes a final attempt. If their limits were
     /// short, they have ranks, and one of them wins (P13).
-    pub(super) async fn give_up(&mut self) -> Result<Option<SingleKeyLock>, Error> {
+    pub(super) async fn give_up(&mut self) -> Result<Option<OwnedLock>, Error> {
         if !self.had_split_vote() {
             return Ok(None);
         }

@@ -13,7 +13,7 @@ use crate::acquire::wait::Wait;
 use crate::acquire::with_polls_recorded;
 use crate::backend::LeaseRequest;
 use crate::backend::timeout::pause_aware_timeout;
-use crate::engine::{LockerCore, SingleKeyLock, report_handed_over};
+use crate::engine::{LockerCore, OwnedLock, report_handed_over};
 use crate::error::{Error, Fault};
 use crate::table::{Arrival, Entry, GrantedClaim, LeaseRef, LocalUser, NextStep};
 use crate::telemetry::metrics::measurement::HandoverPath;
@@ -51,15 +51,15 @@ impl<'a> LocalWaiter<'a> {
     }
 
     /// Turns a grant from the store into a held lock.
-    pub(super) fn hold(&mut self, granted: GrantedClaim) -> SingleKeyLock {
+    pub(super) fn hold(&mut self, granted: GrantedClaim) -> OwnedLock {
         let held = self.core.table.grant(&self.waiter, granted);
         self.take(held)
     }
 
     /// Takes a lease that was granted by the store or handed over by a holder in this process.
-    fn take(&mut self, held: LeaseRef) -> SingleKeyLock {
+    fn take(&mut self, held: LeaseRef) -> OwnedLock {
         self.has_lock = true;
-        SingleKeyLock::new(self.core, held)
+        OwnedLock::new(self.core, held)
     }
 }
 
@@ -80,7 +80,7 @@ pub(super) enum TurnOutcome<'a> {
     /// time.
     Contend(LocalWaiter<'a>, Instant),
     /// The previous holder handed its lease to this task.
-    Hold(SingleKeyLock),
+    Hold(OwnedLock),
     /// Other tasks in this process had the turn for the whole wait.
     Taken,
 }

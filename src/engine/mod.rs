@@ -50,8 +50,6 @@ use crate::util::task::spawn_boxed_on;
 use crate::util::wait_group::WaitGroup;
 
 pub(crate) use crate::engine::held::OwnedLock;
-pub(crate) use crate::engine::held::multi_key::MultiKeyLock;
-pub(crate) use crate::engine::held::single_key::SingleKeyLock;
 pub(crate) use crate::engine::release::exit::{CoreHandle, is_exiting};
 pub(crate) use crate::engine::release::exit_wait::ExitWaitGuard;
 pub(crate) use crate::engine::release::offered_votes::{OfferedVote, QuorumHeartbeat};

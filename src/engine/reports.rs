@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::backend::Claim;
-use crate::engine::{Incident, LockerCore, OwnedLock, SingleKeyLock};
+use crate::engine::{Incident, LockerCore, OwnedLock};
 use crate::error::Fault;
 use crate::table::{ClaimRecord, LeaseRef};
 use crate::telemetry::events::{emit, emit_debug, event, lease_event};
@@ -40,7 +40,7 @@ pub(crate) struct GuardLifetime {
 
 impl GuardLifetime {
     pub(crate) fn begin(held: &OwnedLock, clock: &Clock) -> Self {
-        let held = &held.leases()[0];
+        let held = held.first();
         record(Measurement::Held(held.claim.kind));
         let begin = || Box::new((clock.clone(), clock.now(), held.clone()));
         Self {
@@ -68,12 +68,12 @@ impl Drop for GuardLifetime {
 }
 
 /// Reports that a lock was handed over to its current holder.
-pub(crate) fn report_handed_over(lock: &SingleKeyLock, through: HandoverPath) {
+pub(crate) fn report_handed_over(lock: &OwnedLock, through: HandoverPath) {
     record(Measurement::HandedOver(through));
     if !is_debug() {
         return;
     }
-    let held = lock.held.clone();
+    let held = lock.first().clone();
     emit_debug(move || {
         lease_event!(
             debug,

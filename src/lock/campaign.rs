@@ -273,7 +273,7 @@ impl Lock {
         };
         // Start the next round in the queue. On a quorum, trying to acquire directly could win the
         // votes ahead of the nominated candidate.
-        for held in previous.guard.lock.leases() {
+        for held in &previous.guard.lock.leases {
             self.handle.table.mark_contended(&held.state);
         }
         true
@@ -407,7 +407,7 @@ impl Campaign {
         self.status.change(|status| {
             lease = status.lease();
             if let (Some(_), Status::Leading(leadership)) = (&lease, status) {
-                let leases = leadership.guard.lock.leases().iter();
+                let leases = leadership.guard.lock.leases.iter();
                 let exit_wait = leases.map(|held| self.lock.handle.exit_wait.add(&held.claim));
                 leadership.exit_wait = exit_wait.collect();
             }

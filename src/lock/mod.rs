@@ -22,7 +22,7 @@ use crate::acquire::wait::Wait;
 use crate::acquire::{acquire, acquire_all};
 use crate::backend::Feature;
 use crate::backend::MAX_LISTED_WAITERS;
-use crate::engine::{CoreHandle, OwnedLock};
+use crate::engine::CoreHandle;
 use crate::error::Error;
 use crate::guard::LockGuard;
 use crate::telemetry::events::{emit, event};
@@ -851,16 +851,12 @@ impl Lock {
         let mut options = self.checked_options()?;
         options.is_campaign = matches!(wait, Wait::Campaign);
         let held = match &self.keys {
-            None => {
-                let held = acquire(&self.handle, &self.key, &options, wait).await?;
-                held.map(OwnedLock::SingleKey)
-            }
+            None => acquire(&self.handle, &self.key, &options, wait).await?,
+            // Box this future so that it does not increase the size of the single-key case.
             Some(keys) => {
-                // Box this future so that it does not increase the size of the single-key case.
-                let held = acquire_all(&self.handle, keys, &options, wait)
+                acquire_all(&self.handle, keys, &options, wait)
                     .boxed()
-                    .await?;
-                held.map(|held| OwnedLock::MultiKey(Box::new(held)))
+                    .await?
             }
         };
         Ok(held.map(|held| LockGuard::new(held, &self.handle)))

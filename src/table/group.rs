@@ -34,6 +34,8 @@ struct GroupState {
     /// The time at which the watchdog stops renewing the keys acquired so far, if the acquisition
     /// is still waiting for the others.
     renew_until: Option<Moment>,
+    /// Whether [`LockTable::join`] has succeeded.
+    is_joined: bool,
     is_loss_reported: bool,
     /// Whether the common lease was lost and [`LockTable::take_other_members`] has already been
     /// called for one of the members.
@@ -56,7 +58,7 @@ pub(super) struct GroupLink {
     group: Arc<Group>,
     /// The claim's index in the group's members.
     index: usize,
-    /// Whether all keys have been acquired and now share one lease.
+    /// Whether all keys have been acquired, and this claim now has their common lease.
     is_joined: bool,
 }
 
@@ -80,6 +82,11 @@ impl Group {
     pub(crate) fn had_late_reply(&self) -> bool {
         let members = &self.state.lock().members;
         members.iter().any(|member| member.claim.had_late_reply())
+    }
+
+    /// Returns whether all keys were acquired and given a common lease.
+    pub(crate) fn is_joined(&self) -> bool {
+        self.state.lock().is_joined
     }
 
     /// Returns `true` on the first call only, so that a loss is reported once for the whole group.
@@ -245,6 +252,7 @@ impl LockTable {
                 held.claim.set_min_hold(now + time);
             }
         }
+        group.state.lock().is_joined = true;
         true
     }
 

@@ -9,7 +9,7 @@ use crate::backend::{Grant, PushListener};
 const ONE_WAY: Duration = Duration::from_millis(25);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-type Call<'a> = BoxFuture<'a, Result<Option<SingleKeyLock>, Error>>;
+type Call<'a> = BoxFuture<'a, Result<Option<OwnedLock>, Error>>;
 
 struct Scene {
     servers: Vec<Arc<Faulty>>,
@@ -78,7 +78,7 @@ impl Scene {
             .expect("the server should have voted")
     }
 
-    async fn assert_gets_lock(&self, call: Call<'_>) -> (SingleKeyLock, String) {
+    async fn assert_gets_lock(&self, call: Call<'_>) -> (OwnedLock, String) {
         let lock = timeout(40 * ONE_WAY, call)
             .await
             .expect("P10: no key may be left");

@@ -138,7 +138,7 @@ impl Fixture {
         }
     }
 
-    async fn acquire(&self, wait: Wait) -> Result<Option<SingleKeyLock>, Error> {
+    async fn acquire(&self, wait: Wait) -> Result<Option<OwnedLock>, Error> {
         acquire(&self.core, &self.key, &self.options, wait).await
     }
 

@@ -28,7 +28,7 @@ impl Process {
         }
     }
 
-    async fn acquire(&self, wait: Wait) -> Result<Option<SingleKeyLock>, Error> {
+    async fn acquire(&self, wait: Wait) -> Result<Option<OwnedLock>, Error> {
         let key = Arc::new(Key::new("", "k".to_owned()));
         let options = Options {
             outage_limit: OUTAGE_LIMIT,
@@ -38,7 +38,7 @@ impl Process {
         acquire(&self.core, &key, &options, wait).await
     }
 
-    pub(super) async fn lock(&self) -> SingleKeyLock {
+    pub(super) async fn lock(&self) -> OwnedLock {
         self.acquire(Wait::Unbounded).await.unwrap().unwrap()
     }
 

@@ -6,7 +6,7 @@ use crate::backend::{Grant, LeaseRequest, LeaseStatus, PushListener};
 /// Much shorter than the interval between two heartbeats.
 const MOMENT: Duration = Duration::from_millis(10);
 
-async fn assert_is_held(f: &Fixture, lock: &SingleKeyLock) {
+async fn assert_is_held(f: &Fixture, lock: &OwnedLock) {
     assert_eq!(lock.lease().lost_reason(), None);
     let status =
         f.store

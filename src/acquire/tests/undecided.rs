@@ -66,7 +66,7 @@ impl Scene {
         self.servers[1].acquires() - 1
     }
 
-    async fn acquire(&self, wait: Wait) -> Result<Option<SingleKeyLock>, Error> {
+    async fn acquire(&self, wait: Wait) -> Result<Option<OwnedLock>, Error> {
         // A release that times out uses up this limit.
         let options = Options {
             outage_limit: TIMEOUT,

@@ -1,73 +1,84 @@
 //! What a guard owns: the lock on one key or on several. The code that releases it is in
 //! `release/`.
 
-pub(crate) mod multi_key;
-pub(crate) mod single_key;
 mod transfer;
 
 use std::mem::DropGuard;
-use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, Either};
+use futures_util::future::BoxFuture;
 use redis::{Pipeline, Value};
+use smallvec::SmallVec;
 
 use crate::backend::reply::Committed;
 use crate::backend::{Claim, Feature};
 use crate::engine::LockerCore;
-use crate::engine::held::multi_key::MultiKeyLock;
-use crate::engine::held::single_key::SingleKeyLock;
 use crate::error::{Error, Lost};
 use crate::lease::Lease;
-use crate::table::{LeaseRef, Requester};
+use crate::table::{Group, LeaseRef, Requester};
 use crate::types::kind::Kind;
 use crate::types::options::margin;
-use crate::util::precompiled::Precompiled;
 
-/// One or more locks that share a lease. Dropping this releases them.
+/// The lock on one key, or the locks on a group of keys. Dropping this releases them in the
+/// background, but a single key may be handed over to a local waiter instead.
 #[derive(Debug)]
-pub(crate) enum OwnedLock {
-    SingleKey(SingleKeyLock),
-    MultiKey(Box<MultiKeyLock>),
+pub(crate) struct OwnedLock {
+    pub(in crate::engine) core: Arc<LockerCore>,
+    /// The claim on each key, sorted by key name. The keys of a group share one lease once all of
+    /// them are acquired.
+    ///
+    /// Whatever takes a lease out of here becomes responsible for releasing it.
+    pub(crate) leases: SmallVec<LeaseRef, 1>,
+    /// Set if the keys are acquired as a group.
+    pub(in crate::engine) group: Option<Arc<Group>>,
 }
 
 impl OwnedLock {
-    /// Returns the common lease, paired with the claim on each key.
-    pub(crate) fn leases(&self) -> &[LeaseRef] {
-        match self {
-            Self::SingleKey(lock) => slice::from_ref(&lock.held),
-            Self::MultiKey(keys) => &keys.leases,
+    /// Takes ownership of the lease on a single key.
+    pub(crate) fn new(core: &Arc<LockerCore>, held: LeaseRef) -> Self {
+        Self {
+            core: Arc::clone(core),
+            leases: SmallVec::from([held]),
+            group: None,
         }
+    }
+
+    /// Creates the lock of a group that has not acquired any key yet.
+    pub(crate) fn for_group(core: &Arc<LockerCore>, group: &Arc<Group>) -> Self {
+        Self {
+            core: Arc::clone(core),
+            leases: SmallVec::new(),
+            group: Some(Arc::clone(group)),
+        }
+    }
+
+    /// Returns the lease and the claim of the first or only key.
+    pub(crate) fn first(&self) -> &LeaseRef {
+        &self.leases[0]
     }
 
     pub(crate) fn lease(&self) -> &Arc<Lease> {
-        &self.leases()[0].lease
+        &self.first().lease
+    }
+
+    pub(crate) fn claim(&self) -> &Arc<Claim> {
+        &self.first().claim
     }
 
     pub(crate) fn name(&self) -> &Arc<str> {
-        self.leases()[0].claim.key.name()
+        self.claim().key.name()
     }
 
-    pub(crate) fn value(&self) -> &str {
-        &self.leases()[0].claim.value
-    }
-
-    fn core(&self) -> &Arc<LockerCore> {
-        match self {
-            Self::SingleKey(lock) => &lock.core,
-            Self::MultiKey(keys) => &keys.core,
-        }
+    pub(crate) fn claims(&self) -> Vec<Arc<Claim>> {
+        let claims = self.leases.iter().map(|held| Arc::clone(&held.claim));
+        claims.collect()
     }
 
     /// Renews the lease now. The future does not borrow `self`, so it can run on the watchdog's
     /// thread.
     pub(crate) fn renew(&self) -> BoxFuture<'static, Result<(), Error>> {
-        let renewal = match self {
-            Self::SingleKey(lock) => Either::Left(lock.renew()),
-            Self::MultiKey(keys) => Either::Right(Box::pin(keys.renew())),
-        };
-        let (core, leases) = (Arc::clone(self.core()), self.leases().to_vec());
+        let (core, leases) = (Arc::clone(&self.core), self.leases.clone());
         Box::pin(async move {
             // A campaign may release its lock while a term is renewing it.
             let _on_end = DropGuard::new((), |()| {
@@ -75,14 +86,14 @@ impl OwnedLock {
                     core.after_renewal(&held.claim);
                 }
             });
-            renewal.await
+            core.renew_now(&leases).await
         })
     }
 
     /// Renews the lease for at least `time`, both now and in all later renewals. The future does
     /// not borrow `self`, so it can run on the watchdog's thread.
     pub(crate) fn extend(&self, time: Duration) -> BoxFuture<'static, Result<(), Error>> {
-        let (core, leases) = (Arc::clone(self.core()), self.leases().to_vec());
+        let (core, leases) = (Arc::clone(&self.core), self.leases.clone());
         let renewal = self.renew();
         Box::pin(async move {
             let lease = &leases[0].lease;
@@ -104,47 +115,13 @@ impl OwnedLock {
     /// Downgrades a writer to a reader. The future does not borrow `self`, so it can run on the
     /// watchdog's thread.
     pub(crate) fn downgrade(&self) -> BoxFuture<'static, Result<(), Error>> {
-        let downgrade = match self {
-            Self::SingleKey(lock) if lock.claim().kind == Kind::Writer => Ok(lock.downgrade()),
-            _ => Err(Error::invalid(
-                Some(self.name()),
-                "only the guard of a writer can be downgraded",
-            )),
-        };
-        Box::pin(async move { downgrade?.await })
-    }
-
-    /// Transfers the lock to a new claim that no guard holds, and returns that claim.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the lock is released in the background.
-    pub(crate) fn transfer(self) -> BoxFuture<'static, Result<Arc<Claim>, Error>> {
+        let (core, held) = (Arc::clone(&self.core), self.first().clone());
         Box::pin(async move {
-            match self {
-                Self::SingleKey(lock) => lock.transfer().await,
-                Self::MultiKey(keys) => {
-                    let name = keys.leases[0].claim.key.name();
-                    let problem = "a guard for several keys cannot be moved to another process";
-                    Err(Error::invalid(Some(name), problem))
-                }
+            if held.claim.kind != Kind::Writer {
+                let problem = "only the guard of a writer can be downgraded";
+                return Err(Error::invalid(Some(held.claim.key.name()), problem));
             }
-        })
-    }
-
-    /// Releases the locks and waits for the reply. Fails with [`Error::Lost`] if any of them was no
-    /// longer ours.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the release continues in the background.
-    #[inline(never)]
-    pub(crate) fn release(self) -> impl Future<Output = Result<(), Error>> + Send {
-        Precompiled::new(async move {
-            match self {
-                Self::SingleKey(lock) => lock.release().await,
-                Self::MultiKey(keys) => Box::pin(keys.release()).await,
-            }
+            core.downgrade(&held).await
         })
     }
 
@@ -154,10 +131,9 @@ impl OwnedLock {
         &self,
         pipeline: &Pipeline,
     ) -> BoxFuture<'static, Result<Vec<Value>, Error>> {
-        let core = Arc::clone(self.core());
+        let (core, leases) = (Arc::clone(&self.core), self.leases.clone());
         let pipeline = pipeline.clone();
-        let leases = self.leases().to_vec();
-        let claims: Vec<_> = leases.iter().map(|held| Arc::clone(&held.claim)).collect();
+        let claims = self.claims();
         Box::pin(async move {
             let lease = &leases[0].lease;
             lease.ensure_held()?;

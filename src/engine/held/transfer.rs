@@ -5,13 +5,14 @@ use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep_until};
 
 use crate::backend::retry::RetryBudget;
 use crate::backend::{Adoption, Claim, Feature, InGrace};
-use crate::engine::held::single_key::SingleKeyLock;
+use crate::engine::{LockerCore, OwnedLock};
 use crate::error::{Error, Lost};
-use crate::table::ReleaseStep;
+use crate::table::{LeaseRef, ReleaseStep};
 use crate::types::kind::Kind;
 use crate::types::value::Owner;
 
@@ -20,7 +21,7 @@ use crate::types::value::Owner;
 /// period.
 const MAX_TRANSFER_PAUSE: Duration = Duration::from_millis(100);
 
-impl SingleKeyLock {
+impl OwnedLock {
     /// Transfers the lock to a new claim with a full TTL, and returns that claim.
     ///
     /// The old claim then ends as if it had been released. Its value no longer matches the key, so
@@ -29,23 +30,30 @@ impl SingleKeyLock {
     /// # Cancel safety
     ///
     /// If the future is dropped, the lock is released in the background.
-    pub(crate) async fn transfer(self) -> Result<Arc<Claim>, Error> {
-        self.lease().ensure_held()?;
-        // This is dropped after the lock, which is released in the background if this call fails or
-        // is cancelled.
-        let _call = self.core.calls.enter();
-        self.replace_claim().await
+    pub(crate) fn transfer(self) -> BoxFuture<'static, Result<Arc<Claim>, Error>> {
+        Box::pin(async move {
+            if self.group.is_some() {
+                let problem = "a guard for several keys cannot be moved to another process";
+                return Err(Error::invalid(Some(self.name()), problem));
+            }
+            self.lease().ensure_held()?;
+            // This is dropped after the lock, which is released in the background if this call
+            // fails or is cancelled.
+            let _call = self.core.calls.enter();
+            self.replace_claim().await
+        })
     }
 
     /// Removes the lease and replaces the old claim with a new one.
     async fn replace_claim(mut self) -> Result<Arc<Claim>, Error> {
+        let held = self.first().clone();
         // Remove the lease before sending the request. Otherwise, a renewal could find the new
         // value and report a loss (K7).
-        let removed = self.core.table.remove_lease(&self.held);
+        let removed = self.core.table.remove_lease(&held);
         let kind = if removed.is_downgraded {
             Kind::Reader
         } else {
-            self.claim().kind
+            held.claim.kind
         };
         let outage_limit = match &removed.holder {
             Some(holder) => holder.options.outage_limit,
@@ -53,53 +61,53 @@ impl SingleKeyLock {
         };
         let mut release = self.begin_release(ReleaseStep::Release(removed));
         // Check again, because the lease may have been lost just before it was removed.
-        self.lease().ensure_held()?;
-        let old = self.claim();
+        held.lease.ensure_held()?;
+        let old = &held.claim;
         let value = Owner::new(old.owner().to_owned()).fresh_value(kind);
         let new = Arc::new(Claim::new(Arc::clone(&old.key), value, kind, old.ttl));
         // Do this before the request, so that it also applies if the new claim has to be released.
         new.inherit_from(old);
-        self.transfer_to(&new, outage_limit).await?;
+        transfer_to(&self.core, &held, &new, outage_limit).await?;
         self.core.backend.forget(&new);
         release.set_passed_on();
         Ok(new)
     }
+}
 
-    /// Transfers the lock to `claim`. Retries for up to `outage_limit`, as long as the lease is
-    /// valid and the locker is open.
-    async fn transfer_to(&self, claim: &Arc<Claim>, outage_limit: Duration) -> Result<(), Error> {
-        let core = &self.core;
-        let name = claim.key.name();
-        let support = core.backend.supports(Feature::Transfer);
-        support.map_err(|why| Error::invalid(Some(name), why))?;
-        // The new claim may hold the lock even if this call fails or is cancelled.
-        let undo = DropGuard::new(Arc::clone(claim), |claim| core.queue_release(claim));
-        let lease_end = Instant::now() + self.lease().remaining();
-        let mut budget = RetryBudget::for_caller(outage_limit).with_deadline(Some(lease_end));
-        loop {
-            let timeout = budget.begin_request(core.settings.command_timeout);
-            let fault = match core
-                .backend
-                .adopt(claim, &self.claim().value, timeout)
-                .await
-            {
-                Ok(Adoption::Adopted { .. }) => {
-                    DropGuard::dismiss(undo);
-                    return Ok(());
-                }
-                Ok(Adoption::Lost(reason)) => {
-                    return Err(Lost::new(Arc::clone(name), reason, None).into());
-                }
-                Err(fault) => fault,
-            };
-            let outlasts_lease = InGrace::of(&fault).is_some_and(|grace| grace.end >= lease_end);
-            let Some(retry_at) = budget.next_try(&fault).filter(|_| !outlasts_lease) else {
-                return Err(fault.into_error(Some(name)));
-            };
-            sleep_until(retry_at.min(Instant::now() + MAX_TRANSFER_PAUSE)).await;
-            if core.table.is_closed() {
-                return Err(Error::closed(name));
+/// Transfers the lock from `held` to `claim`. Retries for up to `outage_limit`, as long as the lease
+/// is valid and the locker is open.
+async fn transfer_to(
+    core: &Arc<LockerCore>,
+    held: &LeaseRef,
+    claim: &Arc<Claim>,
+    outage_limit: Duration,
+) -> Result<(), Error> {
+    let name = claim.key.name();
+    let support = core.backend.supports(Feature::Transfer);
+    support.map_err(|why| Error::invalid(Some(name), why))?;
+    // The new claim may hold the lock even if this call fails or is cancelled.
+    let undo = DropGuard::new(Arc::clone(claim), |claim| core.queue_release(claim));
+    let lease_end = Instant::now() + held.lease.remaining();
+    let mut budget = RetryBudget::for_caller(outage_limit).with_deadline(Some(lease_end));
+    loop {
+        let timeout = budget.begin_request(core.settings.command_timeout);
+        let fault = match core.backend.adopt(claim, &held.claim.value, timeout).await {
+            Ok(Adoption::Adopted { .. }) => {
+                DropGuard::dismiss(undo);
+                return Ok(());
             }
+            Ok(Adoption::Lost(reason)) => {
+                return Err(Lost::new(Arc::clone(name), reason, None).into());
+            }
+            Err(fault) => fault,
+        };
+        let outlasts_lease = InGrace::of(&fault).is_some_and(|grace| grace.end >= lease_end);
+        let Some(retry_at) = budget.next_try(&fault).filter(|_| !outlasts_lease) else {
+            return Err(fault.into_error(Some(name)));
+        };
+        sleep_until(retry_at.min(Instant::now() + MAX_TRANSFER_PAUSE)).await;
+        if core.table.is_closed() {
+            return Err(Error::closed(name));
         }
     }
 }

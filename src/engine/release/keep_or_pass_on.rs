@@ -4,14 +4,14 @@
 //! before then.
 
 use crate::backend::{Fences, KeepReply};
-use crate::engine::SingleKeyLock;
+use crate::engine::OwnedLock;
 use crate::engine::release::Release;
 use crate::table::{KeepRequest, ReleaseStep, RemovedLease, Requester};
 
-impl SingleKeyLock {
+impl OwnedLock {
     /// Sends the request from the watchdog, because `drop` cannot wait for the reply.
     pub(super) fn spawn_keep_or_pass_on(&self, request: KeepRequest) {
-        let mut lock = Self::new(&self.core, self.held.clone());
+        let mut lock = Self::new(&self.core, self.first().clone());
         let core = &self.core;
         let pending = (core.releases.enter(), core.exit_wait.add(self.claim()));
         core.spawn(async move {
@@ -28,26 +28,26 @@ impl SingleKeyLock {
         let sent = core.clock.now();
         // Redis then normally grants exactly these tokens, even if its counter is ahead of our clock,
         // so they can be given back without a reply.
-        let fences = Fences::floor(request.fences).after(self.held.lease.fence());
+        let fences = Fences::floor(request.fences).after(self.lease().fence());
         let reply = core
             .backend
             .keep(self.claim(), fences, request.if_waiters, timeout);
         let step = match reply.await {
-            Ok(KeepReply::Ours { fences, deadline }) => table.kept(&self.held, fences, deadline),
+            Ok(KeepReply::Ours { fences, deadline }) => table.kept(self.first(), fences, deadline),
             Ok(KeepReply::PassedOn) => {
                 core.after_release(self.claim(), Requester::Holder, sent);
-                let removed = table.remove_lease(&self.held);
+                let removed = table.remove_lease(self.first());
                 let mut release = self.begin_release(ReleaseStep::Release(removed));
                 release.set_passed_on();
                 return release;
             }
             Ok(KeepReply::NotOurs) => {
                 core.after_release(self.claim(), Requester::Holder, sent);
-                ReleaseStep::EndTurn(table.remove_lease(&self.held))
+                ReleaseStep::EndTurn(table.remove_lease(self.first()))
             }
             // With no reply, the lock may or may not have been passed on. The release will find
             // out.
-            Err(_) => ReleaseStep::Release(table.remove_lease(&self.held)),
+            Err(_) => ReleaseStep::Release(table.remove_lease(self.first())),
         };
         self.begin_release(release_if_closed_concurrently(step))
     }

@@ -5,7 +5,7 @@
 //!
 //! | file | function | what it does |
 //! |---|---|---|
-//! | `on_drop.rs` | `SingleKeyLock::drop` | removes the lease from the lock table, so that it is no longer renewed |
+//! | `on_drop.rs` | `OwnedLock::drop` | removes the lease from the lock table, so that it is no longer renewed |
 //! | | [`Release::queue_for_watchdog`] | passes the release to `enqueue`, after which the drop returns |
 //! | `sender.rs` | [`LockerCore::enqueue`] | appends it to the release queue and starts `send_queued` |
 //! | | `send_queued` | drains the queue in rounds, on the watchdog's thread |

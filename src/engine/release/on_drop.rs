@@ -6,19 +6,22 @@ use std::mem;
 use std::sync::Arc;
 
 use crate::engine::release::Release;
-use crate::engine::{LockerCore, MultiKeyLock, SingleKeyLock};
+use crate::engine::{LockerCore, OwnedLock};
 use crate::error::LostReason;
-use crate::table::{LeaseRef, ReleaseStep};
+use crate::table::{Group, LeaseRef, ReleaseStep};
 
-impl Drop for SingleKeyLock {
+impl Drop for OwnedLock {
     fn drop(&mut self) {
-        if self.has_ended || self.core.is_forked() {
+        if self.leases.is_empty() || self.core.is_forked() {
             return;
         }
-        // `close` cannot see the lease once it is removed, so make it wait until the release is
+        // `close` cannot see a lease once it is removed, so make it wait until the release is
         // queued.
         let _call = self.core.calls.enter();
-        match self.core.table.release(&self.held) {
+        if let Some(group) = self.group.take() {
+            return self.begin_group_release(&group).queue_for_watchdog();
+        }
+        match self.core.table.release(self.first()) {
             ReleaseStep::HandedOver => {}
             ReleaseStep::KeepOrPassOn(request) => self.spawn_keep_or_pass_on(request),
             step => self.begin_release(step).queue_for_watchdog(),
@@ -26,21 +29,52 @@ impl Drop for SingleKeyLock {
     }
 }
 
-impl SingleKeyLock {
-    /// Marks this lock as ended, and returns the work that remains after the lock table's `step`.
+impl OwnedLock {
+    /// Takes the lease out of the lock on a single key, and returns the work that remains after the
+    /// lock table's `step`.
     pub(in crate::engine) fn begin_release(&mut self, step: ReleaseStep) -> Release {
-        self.has_ended = true;
+        let held = self.leases.remove(0);
         let mut release = Release::new(&self.core);
         if let ReleaseStep::Release(removed) | ReleaseStep::EndTurn(removed) = &step
             && removed.is_lost
         {
-            release.report_loss_at_end(&self.held);
+            release.report_loss_at_end(&held);
         }
         match step {
             ReleaseStep::HandedOver => {}
-            ReleaseStep::Release(removed) => release.add(&self.held, removed),
-            ReleaseStep::EndTurn(removed) => release.add_lost(self.claim(), removed),
+            ReleaseStep::Release(removed) => release.add(&held, removed),
+            ReleaseStep::EndTurn(removed) => release.add_lost(&held.claim, removed),
             ReleaseStep::KeepOrPassOn(_) => unreachable!("a handover window has just begun"),
+        }
+        release
+    }
+
+    /// Takes the leases of a group out of this lock and the lock table, and returns the release of
+    /// their claims. The claims of a lost lease are released as well, because some of the keys may
+    /// still be ours.
+    pub(super) fn begin_group_release(&mut self, group: &Group) -> Release {
+        let leases = mem::take(&mut self.leases);
+        let common = if group.is_joined() {
+            leases.first()
+        } else {
+            None
+        };
+        let lost_reason = common.and_then(|held| held.lease.finish_loss());
+        let mut release = Release::new(&self.core);
+        let mut is_lost = false;
+        for held in &leases {
+            let removed = self.core.table.remove_lease(held);
+            is_lost |= removed.is_lost;
+            match lost_reason {
+                Some(LostReason::Closed) => release.add_lost(&held.claim, removed),
+                _ => release.add(held, removed),
+            }
+        }
+        if let Some(held) = common
+            && is_lost
+            && group.mark_loss_reported()
+        {
+            release.report_loss_at_end(held);
         }
         release
     }
@@ -66,48 +100,9 @@ impl Release {
     }
 }
 
-// Guards of several keys are released in the same way, but are never handed over.
-impl Drop for MultiKeyLock {
-    fn drop(&mut self) {
-        if !self.leases.is_empty() && !self.core.is_forked() {
-            // `close` cannot see the leases once they are removed, so make it wait until their
-            // releases are queued.
-            let _call = self.core.calls.enter();
-            self.begin_release().queue_for_watchdog();
-        }
-    }
-}
-
-impl MultiKeyLock {
-    /// Removes the leases from the lock table, and returns the release of their claims. The claims
-    /// of a lost lease are released as well, because some of the keys may still be ours.
-    pub(super) fn begin_release(&mut self) -> Release {
-        let leases = mem::take(&mut self.leases);
-        let common = if self.is_joined { leases.first() } else { None };
-        let lost_reason = common.and_then(|held| held.lease.finish_loss());
-        let mut release = Release::new(&self.core);
-        let mut is_lost = false;
-        for held in &leases {
-            let removed = self.core.table.remove_lease(held);
-            is_lost |= removed.is_lost;
-            match lost_reason {
-                Some(LostReason::Closed) => release.add_lost(&held.claim, removed),
-                _ => release.add(held, removed),
-            }
-        }
-        if let Some(held) = common
-            && is_lost
-            && self.group.mark_loss_reported()
-        {
-            release.report_loss_at_end(held);
-        }
-        release
-    }
-}
-
 impl LockerCore {
     /// Releases a lease that never got a guard, without waiting for Redis.
     pub(crate) fn release_in_background(self: &Arc<Self>, held: &LeaseRef) {
-        drop(SingleKeyLock::new(self, held.clone()));
+        drop(OwnedLock::new(self, held.clone()));
     }
 }

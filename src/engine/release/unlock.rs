@@ -3,62 +3,52 @@
 //! The exception is a release that has to store a minimum hold. The watchdog sends that one, because
 //! the hold would be lost if the holder's runtime were blocked until the key expires.
 
-use std::slice;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
 use crate::backend::Claim;
 use crate::backend::retry::RetryBudget;
+use crate::engine::OwnedLock;
 use crate::engine::release::Release;
 use crate::engine::release::late_unlocks::Unlock;
-use crate::engine::{MultiKeyLock, SingleKeyLock};
 use crate::error::Error;
 use crate::lease::Lease;
 use crate::table::{ReleaseStep, Requester};
+use crate::util::precompiled::Precompiled;
 
-impl SingleKeyLock {
-    /// Releases the lock and waits for the reply. Fails with [`Error::Lost`] if the lock was no
+impl OwnedLock {
+    /// Releases the keys and waits for the replies. Fails with [`Error::Lost`] if any of them was no
     /// longer ours.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the release continues in the background.
-    pub(crate) async fn release(self) -> Result<(), Error> {
-        // This is dropped after the lock and its release, which are queued if this call is
-        // cancelled.
-        let _call = self.core.calls.enter();
-        let mut lock = self;
-        let step = lock.core.table.release(&lock.held);
-        if let ReleaseStep::HandedOver = step {
-            lock.has_ended = true;
-            return Ok(());
-        }
-        let unlock = Unlock::begin(&lock.core, slice::from_ref(&lock.held));
-        let release = match step {
-            // Boxed to keep the future small, because most releases do not need this.
-            ReleaseStep::KeepOrPassOn(request) => Box::pin(lock.keep_or_pass_on(request)).await,
-            step => lock.begin_release(step),
-        };
-        release.wait(lock.lease(), unlock).await
-    }
-}
-
-impl MultiKeyLock {
-    /// Releases all keys and waits for the replies. Fails with [`Error::Lost`] if any of them was
-    /// no longer ours.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the release continues in the background.
-    pub(crate) async fn release(self) -> Result<(), Error> {
-        // This is dropped after the keys, whose release continues in the background if this call is
-        // cancelled.
-        let _call = self.core.calls.enter();
-        let mut keys = self;
-        let lease = Arc::clone(&keys.leases[0].lease);
-        let unlock = Unlock::begin(&keys.core, &keys.leases);
-        keys.begin_release().wait(&lease, unlock).await
+    #[inline(never)]
+    pub(crate) fn release(self) -> impl Future<Output = Result<(), Error>> + Send {
+        Precompiled::new(async move {
+            // This is dropped after the lock and its release, which are queued if this call is
+            // cancelled.
+            let _call = self.core.calls.enter();
+            let mut lock = self;
+            let lease = Arc::clone(lock.lease());
+            if let Some(group) = lock.group.take() {
+                let unlock = Unlock::begin(&lock.core, &lock.leases);
+                return lock.begin_group_release(&group).wait(&lease, unlock).await;
+            }
+            let step = lock.core.table.release(lock.first());
+            if let ReleaseStep::HandedOver = step {
+                lock.leases.clear();
+                return Ok(());
+            }
+            let unlock = Unlock::begin(&lock.core, &lock.leases);
+            let release = match step {
+                // Boxed to keep the future small, because most releases do not need this.
+                ReleaseStep::KeepOrPassOn(request) => Box::pin(lock.keep_or_pass_on(request)).await,
+                step => lock.begin_release(step),
+            };
+            release.wait(&lease, unlock).await
+        })
     }
 }
 

@@ -21,7 +21,7 @@ async fn hold_until_max_hold(f: &Fixture) -> OwnedLock {
         max_hold: Some(MAX_HOLD),
         ..Options::default()
     };
-    OwnedLock::SingleKey(f.win(f.user_with("k", options)).await)
+    f.win(f.user_with("k", options)).await
 }
 
 async fn assert_fails_without_a_request(
@@ -68,7 +68,7 @@ async fn p6_a_former_holder_neither_commits_nor_retries_a_renewal_after_a_handov
     // Without a delay, the lease is handed over without asking the store.
     for delay in [Duration::ZERO, RENEW_EVERY] {
         let f = Fixture::stopped();
-        let lock = OwnedLock::SingleKey(f.hold("k").await);
+        let lock = f.hold("k").await;
         let mut successor = f.user("k");
         sleep(delay).await;
         f.store.next([InjectedFault::Fail]);

@@ -91,7 +91,7 @@ async fn p5_a_holders_renewal_fails_if_it_has_no_reply_by_the_deadline() {
 async fn p4_renew_returns_a_loss_that_the_watchdog_has_not_reported_yet() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
-    let taken = f.core.table.refused(&lock.held, Requester::Watchdog);
+    let taken = f.core.table.refused(lock.first(), Requester::Watchdog);
     assert!(taken.is_some() && !lock.lease().is_lost());
     let key = key_of("k");
     f.store
@@ -226,12 +226,13 @@ impl io::Write for ReleaseObserver {
 #[tokio::test(start_paused = true)]
 async fn p4_a_multi_key_loss_is_logged_after_its_release_is_queued() {
     let f = Fixture::stopped();
-    let mut held = MultiKeyLock::new(&f.core, &Arc::<Group>::default());
-    for key in ["k", "other"] {
-        held.push(f.hold(key).await);
-    }
-    let held = held.join(1_000, &checked(Options::default()));
-    let held = held.expect("joining should succeed while both keys are held");
+    let group = Arc::<Group>::default();
+    let mut held = f.hold_in_group(&group, &["k", "other"]).await;
+    let options = checked(Options::default());
+    assert!(
+        f.core.table.join(&group, &mut held.leases, 1_000, &options),
+        "joining should succeed while both keys are held"
+    );
     sleep(TTL).await;
     let observer = ReleaseObserver {
         core: Arc::clone(&f.core),

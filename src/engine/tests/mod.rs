@@ -21,7 +21,7 @@ use crate::config::safety::Safety;
 use crate::config::tls::Certificates;
 use crate::engine::watchdog::CloseOnExit;
 use crate::error::Cause;
-use crate::table::{Arrival, Entry, GrantedClaim, KeyState, LocalUser, NextStep};
+use crate::table::{Arrival, Entry, GrantedClaim, Group, KeyState, LocalUser, NextStep};
 use crate::types::holder::Holder;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
@@ -106,11 +106,22 @@ impl Fixture {
     }
 
     /// Acquires the lock of a key.
-    async fn hold(&self, key: &str) -> SingleKeyLock {
+    async fn hold(&self, key: &str) -> OwnedLock {
         self.win(self.user(key)).await
     }
 
-    pub(super) async fn win(&self, mut user: User) -> SingleKeyLock {
+    /// Acquires `keys` as members of `group`, without giving them a common lease.
+    async fn hold_in_group(&self, group: &Arc<Group>, keys: &[&str]) -> OwnedLock {
+        let mut all = OwnedLock::for_group(&self.core, group);
+        for key in keys {
+            let mut lock = self.hold(key).await;
+            self.core.table.enter_group(group, lock.first());
+            all.leases.append(&mut lock.leases);
+        }
+        all
+    }
+
+    pub(super) async fn win(&self, mut user: User) -> OwnedLock {
         let key = Arc::clone(&user.state.key);
         let value = format!("value of {}", key.name());
         let ttl = user.waiter.options.ttl;
@@ -127,7 +138,7 @@ impl Fixture {
         };
         user.is_done = true;
         let held = self.core.table.grant(&user.waiter, won);
-        SingleKeyLock::new(&self.core, held)
+        OwnedLock::new(&self.core, held)
     }
 
     /// Returns `true` if a caller that refuses to wait gets the key's turn.
@@ -183,12 +194,12 @@ impl User {
     }
 
     /// Takes the lease that was handed to this user.
-    pub(super) fn expect_handover(&mut self) -> SingleKeyLock {
+    pub(super) fn expect_handover(&mut self) -> OwnedLock {
         let Poll::Ready(Some(NextStep::Hold(held))) = self.poll() else {
             panic!("K4: the lease should have been handed over to this waiter");
         };
         self.is_done = true;
-        SingleKeyLock::new(&self.core, held)
+        OwnedLock::new(&self.core, held)
     }
 }
 

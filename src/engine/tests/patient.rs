@@ -9,11 +9,11 @@ const SECOND: Duration = Duration::from_secs(1);
 const NEVER: Duration = Duration::MAX;
 
 impl Fixture {
-    async fn hold_for_ttl(&self, key: &str, seconds: u32) -> SingleKeyLock {
+    async fn hold_for_ttl(&self, key: &str, seconds: u32) -> OwnedLock {
         self.hold_with(key, with_ttl(seconds)).await
     }
 
-    async fn hold_with(&self, key: &str, options: Options) -> SingleKeyLock {
+    async fn hold_with(&self, key: &str, options: Options) -> OwnedLock {
         let options = options.check(None, Kind::Mutex).unwrap();
         self.win(self.enter(key, &options)).await
     }
@@ -94,7 +94,7 @@ async fn p5_a_patient_renewal_is_unwanted_before_the_watchdog_notices_the_expiry
     let begun = f
         .core
         .table
-        .begin_patient_renewal(&lock.held, &timeout, now);
+        .begin_patient_renewal(lock.first(), &timeout, now);
     let (_, patient) = begun.unwrap();
     assert!(patient.is_wanted());
     sleep(5 * SECOND).await;

@@ -1,5 +1,4 @@
 use super::*;
-use crate::table::Group;
 
 #[tokio::test(start_paused = true)]
 async fn a_dropped_guards_release_is_retried_until_it_gets_a_reply() {
@@ -340,13 +339,10 @@ impl Wake for Closer {
 async fn close_waits_for_a_guard_that_is_being_dropped() {
     for has_group in [false, true] {
         let f = Fixture::stopped();
-        let lock = f.hold("k").await;
         let held = if has_group {
-            let mut keys = MultiKeyLock::new(&f.core, &Arc::<Group>::default());
-            keys.push(lock);
-            OwnedLock::MultiKey(Box::new(keys))
+            f.hold_in_group(&Arc::default(), &["k"]).await
         } else {
-            OwnedLock::SingleKey(lock)
+            f.hold("k").await
         };
         let closer = Arc::new(Closer {
             core: Arc::clone(&f.core),

@@ -162,7 +162,7 @@ async fn p13_urgent_requests_are_batched_separately() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     let due_request = |request, millis| DueRequest {
-        held: lock.held.clone(),
+        held: lock.first().clone(),
         request,
         timeout: Duration::from_millis(millis),
     };

@@ -13,7 +13,7 @@ impl Fixture {
 }
 
 impl Holder {
-    /// Starts giving the lease away, like `watchdog::SingleKeyLock` does.
+    /// Starts giving the lease away, like `OwnedLock` does.
     pub(in crate::table) fn remove_lease(&mut self) -> RemovedLease {
         self.is_done = true;
         self.f.table.remove_lease(&self.held)

@@ -397,7 +397,7 @@ impl Drop for User {
     }
 }
 
-/// A holder that releases its lock when it is dropped, like `watchdog::SingleKeyLock`. Redis grants
+/// A holder that releases its lock when it is dropped, like `OwnedLock`. Redis grants
 /// every request.
 pub(super) struct Holder {
     f: Fixture,
