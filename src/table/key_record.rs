@@ -14,11 +14,10 @@ use uuid::Uuid;
 
 use crate::backend::Claim;
 use crate::error::Fault;
+use crate::table::claim_record::Dropped;
 use crate::table::claim_records::ClaimRecords;
 use crate::table::dropped_permits::DroppedPermits;
 use crate::table::local_queue::LocalQueue;
-use crate::table::place::Place;
-use crate::table::release::Dropped;
 use crate::table::user_set::{SharedTurns, UserSet};
 use crate::table::wait_tracker::WaitTracker;
 use crate::table::wakes::WakeList;
@@ -133,6 +132,14 @@ pub(super) struct Remembered {
     pub(super) waits: WaitTracker,
     /// Alive while a call is asking the store who holds the key.
     holder_query: Weak<()>,
+}
+
+/// A process's place in the queue in Redis, from when a contender joins until the next grant.
+#[derive(Debug)]
+pub(super) struct Place {
+    pub(super) since: Instant,
+    /// The value of the last contender that gave up.
+    pub(super) vacated_by: Option<Arc<str>>,
 }
 
 /// A period during which the store is not replying to the contender.

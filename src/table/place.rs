@@ -9,20 +9,12 @@ use tokio::time::Instant;
 
 use crate::backend::{Claim, InheritedPlace};
 use crate::table::LocalUser;
-use crate::table::key_record::KeyRecord;
+use crate::table::key_record::{KeyRecord, Place};
 use crate::types::kind::Kind;
 
 /// How many earlier local contenders a successor names in order to stay behind them. The newest
 /// would be enough, except that it may have just left, or its first heartbeat may still be on its way.
 const MAX_NAMED_CONTENDERS: usize = 4;
-
-/// A process's place in the queue, from when a contender joins until the next grant.
-#[derive(Debug)]
-pub(super) struct Place {
-    since: Instant,
-    /// The value of the last contender that gave up.
-    vacated_by: Option<Arc<str>>,
-}
 
 impl KeyRecord {
     /// Records that `waiter` is about to join the queue. Returns the place that it inherits, or
