@@ -102,6 +102,16 @@ pub(crate) enum Wakeup {
     Hint(WakeReason),
 }
 
+impl UserStage {
+    /// Returns `true` if the waiter is contending or has been called to contend.
+    fn is_contending(&self) -> bool {
+        matches!(
+            self,
+            Self::Contending | Self::Called(NextStep::Contend { .. })
+        )
+    }
+}
+
 impl LocalUser {
     pub(super) fn new(
         key_state: &Arc<KeyState>,
@@ -133,11 +143,8 @@ impl LocalUser {
     /// task to wake. A waiter that was already handed a lease will find that the lease is lost.
     pub(super) fn reject(&self) -> Option<Waker> {
         let mut state = self.state.lock();
-        match state.stage {
-            UserStage::Waiting
-            | UserStage::Called(NextStep::Contend { .. })
-            | UserStage::Contending => {}
-            _ => return None,
+        if !matches!(state.stage, UserStage::Waiting) && !state.stage.is_contending() {
+            return None;
         }
         state.stage = UserStage::Closed;
         state.waker.clone()
@@ -163,10 +170,7 @@ impl LocalUser {
 
     /// Returns `true` if the waiter is contending or has been called to contend.
     pub(super) fn is_contending(&self) -> bool {
-        matches!(
-            self.state.lock().stage,
-            UserStage::Contending | UserStage::Called(NextStep::Contend { .. })
-        )
+        self.state.lock().stage.is_contending()
     }
 
     /// Whether the waiter has left, or was granted a lease, or its call went to the next waiter.
@@ -194,10 +198,7 @@ impl LocalUser {
         let state = self.state.lock();
         let replied_at = state.replied_at;
         let is_silent = replied_at.is_none_or(|at| at.elapsed() > MAX_CONTENDER_SILENCE);
-        match state.stage {
-            UserStage::Contending | UserStage::Called(NextStep::Contend { .. }) => is_silent,
-            _ => false,
-        }
+        state.stage.is_contending() && is_silent
     }
 
     /// Waits to be called. Returns `None` if the locker was closed, or if the call passed to the
