@@ -83,10 +83,7 @@ impl Fault {
         server: &Arc<str>,
         cause: impl std::error::Error + Send + Sync + 'static,
     ) -> Self {
-        Self {
-            permanent: true,
-            ..Self::temporary(server, cause)
-        }
+        Self::new(true, server, cause)
     }
 
     /// Creates a fault that is worth retrying.
@@ -94,11 +91,7 @@ impl Fault {
         server: &Arc<str>,
         cause: impl std::error::Error + Send + Sync + 'static,
     ) -> Self {
-        Self {
-            permanent: false,
-            server: Arc::clone(server),
-            cause: Cause::new(cause),
-        }
+        Self::new(false, server, cause)
     }
 
     /// Creates a permanent or temporary fault, for callers that decide which at run time.
@@ -109,7 +102,8 @@ impl Fault {
     ) -> Self {
         Self {
             permanent: is_permanent,
-            ..Self::temporary(server, cause)
+            server: Arc::clone(server),
+            cause: Cause::new(cause),
         }
     }
 

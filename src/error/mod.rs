@@ -440,22 +440,15 @@ pub struct Cause {
 impl Cause {
     pub(crate) fn new(cause: impl std::error::Error + Send + Sync + 'static) -> Self {
         let message = cause.to_string();
-        let error: Arc<dyn std::error::Error + Send + Sync> =
-            if sanitize(&cause, &message) == message {
-                Arc::new(cause)
-            } else {
-                Arc::new(SanitizedError(Box::new(cause)))
-            };
-        Self {
-            error,
-            reason: None,
-            has_set_nothing: false,
-            includes_timeout: false,
+        if sanitize(&cause, &message) == message {
+            Self::boxed(Box::new(cause))
+        } else {
+            Self::boxed(Box::new(SanitizedError(Box::new(cause))))
         }
     }
 
-    /// Wraps an error of the user's code. It is not escaped, so that the user can downcast
-    /// `source()`.
+    /// Wraps an error without escaping it. Use this for an error of the user's code, so that the user
+    /// can downcast `source()`.
     pub(crate) fn boxed(cause: Box<dyn std::error::Error + Send + Sync>) -> Self {
         Self {
             error: Arc::from(cause),
