@@ -53,7 +53,7 @@ async fn wait_until_admitted(
         if is_admitted {
             return Ok(silent_since);
         }
-        if reply.is_none() || wait.end().is_some_and(|end| end <= Instant::now()) {
+        if reply.is_none() || wait.is_past_limit() {
             let what = "timed out waiting for this process to release other locks";
             return Err(Fault::no_reply(&core.backend.server(), what));
         }

@@ -156,12 +156,6 @@ impl LockerCore {
         Ok(())
     }
 
-    /// Creates the claim that replaces `previous` within one call. It has a new value and the same
-    /// rank.
-    pub(crate) fn next_claim(&self, previous: &Claim, options: &CheckedOptions) -> Arc<Claim> {
-        self.new_claim(&previous.key, options, Rank::of(previous.value.as_bytes()))
-    }
-
     /// Creates a claim with a unique value (P6).
     pub(crate) fn new_claim(
         &self,

@@ -22,7 +22,7 @@ use crate::engine::{ExitWaitGuard, is_exiting};
 use crate::error::{Error, Lost};
 use crate::guard::{LockGuard, convert_replies};
 use crate::lease::Lease;
-use crate::lock::{Acquisition, Lock, acquired};
+use crate::lock::{Acquisition, Lock};
 use crate::telemetry::events::{Span, emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::types::options::MAX_DURATION;
@@ -228,12 +228,13 @@ impl Lock {
             let outcome = self.acquire(Wait::Campaign).await;
             // Don't use a span, because it would call the subscriber on the watchdog's thread (D3).
             acquisition.end(&self, &Span::none(), &outcome);
-            match acquired(outcome) {
-                Ok(guard) => {
+            match outcome {
+                Ok(Some(guard)) => {
                     if self.lead(guard, &status).await {
                         next_round = Instant::now() + MIN_ROUND;
                     }
                 }
+                Ok(None) => unreachable!("an unbounded wait does not end"),
                 Err(Error::Unavailable { .. }) => {}
                 // Keep going, because an operator can fix this. Redis users and Sentinel masters
                 // are often configured after the application has started.

@@ -946,11 +946,6 @@ impl Lock {
     }
 }
 
-/// Unwraps the guard from a call that waited indefinitely.
-pub(crate) fn acquired<G>(outcome: Result<Option<G>, Error>) -> Result<G, Error> {
-    Ok(outcome?.expect("an unbounded wait does not end"))
-}
-
 impl fmt::Debug for Lock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let options = &self.options;
