@@ -47,7 +47,7 @@ pub(crate) async fn run_on_thread<T: Send + 'static>(
     receiver.await.map_err(io::Error::other)?
 }
 
-pub(crate) fn panic_message(panic: &dyn Any) -> &str {
+fn panic_message(panic: &dyn Any) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
     let literal = panic.downcast_ref::<&str>().copied();
     formatted.or(literal).unwrap_or("no message")

@@ -29,7 +29,6 @@ pub(crate) mod watch;
 
 use std::io;
 use std::mem::DropGuard;
-use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -44,7 +43,6 @@ use crate::telemetry::{events, metrics};
 use crate::types::timing::MAX_UNPOLLED_TIME;
 use crate::util::clock::Clock;
 use crate::util::panic::catch_panic;
-use crate::util::thread::panic_message;
 
 /// The longest sleep while a lease is held. The timer stops while the machine is suspended, so the
 /// watchdog has to check the clock regularly (D1).
@@ -60,10 +58,7 @@ impl LockerCore {
         clock: Clock,
         settings: Settings,
     ) -> io::Result<Arc<Self>> {
-        // If tokio's `signal` feature is enabled, the first runtime in a process opens a socket
-        // pair, and panics if there are not enough file descriptors for it.
-        let runtime = catch_unwind(|| runtime::Builder::new_current_thread().enable_all().build())
-            .unwrap_or_else(|panic| Err(io::Error::other(panic_message(&*panic))));
+        let runtime = runtime::Builder::new_current_thread().enable_all().build();
         // Dropping a `Runtime` panics in async code, but `shutdown_background` works anywhere.
         let runtime = DropGuard::new(runtime?, Runtime::shutdown_background);
         let core = Self::new(runtime.handle().clone(), backend, table, clock, settings);
