@@ -2,8 +2,7 @@
 //!
 //! All connections of a locker share one rustls configuration, which lets them resume sessions.
 //! Resuming takes a fraction of the CPU time of a full handshake, on both the client and the
-//! server. If we left this to redis-rs, it would build a new configuration and reload the system's
-//! CA certificates for every connection.
+//! server. If we left this to redis-rs, it would build a new configuration for every connection.
 
 use std::io;
 use std::net::SocketAddr;

@@ -415,8 +415,8 @@ async fn a_lost_connection_triggers_checks_of_its_own_leases_only() {
     assert_held(&guards);
 }
 
-/// When the slot of a subscribed channel moves, the server sends a message that the client mistakes
-/// for a reply, which shifts every later reply by one. The test triggers this with many renewals in
+/// When the slot of a subscribed channel moves, the server sends a message that looks like a reply.
+/// Taking it for one would shift every later reply. The test triggers this with many renewals in
 /// flight, some for keys that were just stolen. Only those guards must be reported as lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p13_replies_out_of_sync_reach_no_caller() {

@@ -12,10 +12,11 @@ use crate::error::{Fault, RefusalReason};
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
 
-/// Sends the credentials, if there are any. We do this ourselves because redis-rs hides the reply
-/// to `AUTH`.
+/// Sends the credentials, if there are any.
 ///
-/// If the server does not support user names, this logs a warning, throttled by `warning`.
+/// If the server does not support user names and there is no password, this logs a warning,
+/// throttled by `warning`. We log in ourselves because redis-rs would send an empty password in that
+/// case, which the server refuses.
 pub(super) async fn log_in(
     connection: &Connection,
     settings: &RedisConnectionInfo,
