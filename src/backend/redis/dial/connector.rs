@@ -57,7 +57,7 @@ use crate::backend::redis::dial::extra_attempts;
 use crate::backend::redis::dial::lookups::Lookups;
 use crate::backend::redis::dial::scheme;
 use crate::backend::redis::dial::settings::{ConnectOptions, await_provider};
-use crate::backend::redis::dial::stream::connect;
+use crate::backend::redis::dial::stream::Dialler;
 use crate::backend::redis::dial::subscribe::Publish;
 use crate::backend::redis::errors::class::{
     Resp3Refusal, fault_of, is_login_refused, is_not_resp, is_permanent_connect_error,
@@ -65,7 +65,6 @@ use crate::backend::redis::errors::class::{
 };
 use crate::backend::redis::errors::server_error::ServerError;
 use crate::backend::{MIN_FIRST_CONNECT_TIMEOUT, PushListener};
-use crate::config::tls::Handshake;
 use crate::error::Fault;
 use crate::telemetry::throttle::Throttle;
 
@@ -122,12 +121,11 @@ pub(crate) struct Connector {
 /// The address, credentials and TLS settings for one connection attempt.
 struct Target {
     server: Arc<str>,
-    info: ConnectionInfo,
-    /// The addresses of the host in `info`.
+    dialler: Dialler,
+    /// The addresses of the dialler's host.
     addresses: Vec<SocketAddr>,
     /// The time that was spent on slow DNS lookups.
     dns_delay: Duration,
-    handshake: Handshake,
     /// When the credentials were requested.
     requested_at: Instant,
 }
@@ -275,7 +273,7 @@ impl Connector {
         let opened = if self.is_address_proven() {
             opening.await
         } else {
-            let (address, resolved) = (target.info.addr(), &target.addresses);
+            let (address, resolved) = (target.dialler.info.addr(), &target.addresses);
             scheme::check(&target.server, address, resolved, deadline, opening).await
         };
         if !opened.as_ref().is_err_and(Fault::is_timeout) {
@@ -288,7 +286,7 @@ impl Connector {
                 self.had_foreign_answer.store(false, Ordering::Relaxed);
                 return Ok(connection);
             }
-            Err(fault) => self.on_failure(fault, &target.server, target.info.addr()),
+            Err(fault) => self.on_failure(fault, &target.server, target.dialler.info.addr()),
         };
         // The provider may lag behind the server, so a rejected login is not immediately final.
         if was_reached && self.options.credentials.is_some() && is_login_refused(&fault) {
@@ -297,7 +295,7 @@ impl Connector {
         if self.options.credentials.is_none()
             && let Some(reason) = fault.reason()
         {
-            fault = fault.because(explain_missing_colon(reason, &target.info));
+            fault = fault.because(explain_missing_colon(reason, &target.dialler.info));
         }
         Err(fault)
     }
@@ -361,17 +359,16 @@ impl Connector {
         };
         let deadline = deadline + dns_delay;
         let info = self.options.map_address(&*self.endpoint, info, &server)?;
-        let prepared = self.options.tls.prepare(info);
-        let prepared = await_provider(prepared, &server, deadline, "no certificate in time");
-        let (info, handshake) = prepared.await?;
-        let resolved = self.lookups.resolve(&server, info.addr(), deadline).await;
-        let resolved = resolved.map_err(|fault| self.on_failure(fault, &server, info.addr()))?;
+        let dialler = Dialler::new(info, &self.options.tls);
+        let dialler = await_provider(dialler, &server, deadline, "no certificate in time").await?;
+        let address = dialler.info.addr();
+        let resolved = self.lookups.resolve(&server, address, deadline).await;
+        let resolved = resolved.map_err(|fault| self.on_failure(fault, &server, address))?;
         Ok(Target {
             server,
-            info,
+            dialler,
             addresses: resolved.addresses,
             dns_delay: dns_delay + resolved.delay,
-            handshake,
             requested_at,
         })
     }
@@ -382,7 +379,7 @@ impl Connector {
         target: &Target,
         deadline: Instant,
     ) -> Result<Connection, Fault> {
-        if target.info.redis_settings().protocol() == ProtocolVersion::RESP2 {
+        if target.dialler.info.redis_settings().protocol() == ProtocolVersion::RESP2 {
             let connection = self.open_resp2(target, deadline).await?;
             let why = "the url asks for RESP2";
             self.push_warnings.warn(&self.server, MissingPush::All, why);
@@ -433,7 +430,7 @@ impl Connector {
         deadline: Instant,
     ) -> Result<Connection, Resp3Error> {
         loop {
-            let settings = target.info.redis_settings().clone();
+            let settings = target.dialler.info.redis_settings().clone();
             let has_password = settings.password().is_some();
             let mut connection = match self.connect(target, settings, deadline).await? {
                 Ok(connection) => connection,
@@ -475,7 +472,7 @@ impl Connector {
             .set_skip_set_lib_name();
         let connection = self.connect(target, settings, deadline).await?;
         let connection = connection.map_err(|error| self.fault(error))?;
-        let wanted = target.info.redis_settings();
+        let wanted = target.dialler.info.redis_settings();
         log_in(&connection, wanted, &self.user_warning, deadline).await?;
         if wanted.db() != 0 {
             let mut select = redis::cmd("SELECT");
@@ -500,8 +497,6 @@ impl Connector {
         let server = Arc::clone(&target.server);
         let health = Arc::new(Health::new(server, id, self.login(target)));
         let mut config = AsyncConnectionConfig::new()
-            .set_connection_timeout(None)
-            .set_response_timeout(None)
             .set_pipeline_buffer_size(MAX_QUEUED_REQUESTS)
             .set_write_backpressure_boundary(MAX_WRITE_BYTES);
         let speaks_resp3 = settings.protocol() != ProtocolVersion::RESP2;
@@ -513,8 +508,7 @@ impl Connector {
                 replicas: Arc::clone(&replicas),
             });
         }
-        let info = target.info.clone().set_redis_settings(settings);
-        let connecting = connect(info, &target.addresses, &target.handshake, config);
+        let connecting = target.dialler.connect(&target.addresses, settings, config);
         match timeout_at(deadline, connecting).await {
             Ok(dialled) => Ok(dialled.map(|dialled| {
                 let channel = match self.endpoint.tag() {

@@ -1,7 +1,8 @@
 //! Opens a connection to a server.
 //!
 //! The [`connector`] asks its [`endpoint`] where to connect, resolves that with [`lookups`], opens a
-//! [`stream`], logs in ([`auth`]) and enables pushes ([`subscribe`]).
+//! [`stream`], logs in ([`auth`]) and enables pushes ([`subscribe`]). Sentinels need no endpoint and no
+//! pushes, but use the same lookups, streams and check of the [`scheme`].
 
 pub(crate) mod auth;
 pub(crate) mod connector;
