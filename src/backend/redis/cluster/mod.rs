@@ -29,6 +29,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 
+use crate::backend::PushListener;
 use crate::backend::fan_out::FanOut;
 use crate::backend::redis::cluster::map::{Address, SlotMap};
 use crate::backend::redis::cluster::members::Members;
@@ -38,8 +39,6 @@ use crate::backend::redis::dial::lookups::Lookups;
 use crate::backend::redis::dial::settings::ConnectOptions;
 use crate::backend::redis::errors::failure::Redirection;
 use crate::backend::redis::pool::Connections;
-use crate::backend::redis::router::ClusterServers;
-use crate::backend::{BackendFuture, PushListener};
 use crate::error::Fault;
 use crate::types::key::slot;
 use crate::util::panic::catch_panic;
@@ -54,13 +53,13 @@ const MAX_REDIRECT_TARGET_IDLE: Duration = Duration::from_secs(10);
 /// A cluster's slot map and the connections to its servers.
 pub(crate) struct Cluster {
     /// How the cluster is named in errors and logs.
-    name: Arc<str>,
+    pub(super) name: Arc<str>,
     /// The servers provided by the user. All connections use the settings of the first seed.
     seeds: Vec<ConnectionInfo>,
     /// The connections to the seeds. We keep them between refreshes because they track when they
     /// were last opened, which limits how often we reconnect (C3).
     seed_connections: OnceLock<Vec<Arc<Connections>>>,
-    listener: Arc<dyn PushListener>,
+    pub(super) listener: Arc<dyn PushListener>,
     options: ConnectOptions,
     topology: RwLock<Topology>,
     /// Servers that own no slots, but to which individual requests have been redirected.
@@ -127,6 +126,92 @@ impl Cluster {
             has_connected: AtomicBool::new(false),
             this: Weak::clone(this),
         })
+    }
+
+    /// Connects to all masters from both the current runtime and the watchdog. Succeeds if at least
+    /// one is reachable and none of them fails with a permanent error.
+    pub(super) async fn connect(
+        &self,
+        watchdog: &Handle,
+        mut deadline: Instant,
+    ) -> Result<(), Fault> {
+        let servers = self.wait_for_topology(deadline).await?;
+        let mut opened = FanOut::new();
+        for (number, connections) in servers.iter().cloned().enumerate() {
+            let watchdog = watchdog.clone();
+            let opening = async move { connections.connect(&watchdog, deadline).await };
+            opened.push(number, opening);
+        }
+        let mut outcome = Err(None);
+        while let Ok(Some((_, connected))) = timeout_at(deadline, opened.next()).await {
+            match connected {
+                Ok(()) => {
+                    deadline = deadline.min(Instant::now() + WAIT_FOR_OTHER_SERVERS);
+                    outcome = Ok(());
+                }
+                Err(fault) if fault.permanent => return Err(fault),
+                Err(fault) if outcome.is_err() => outcome = Err(Some(fault)),
+                Err(_) => {}
+            }
+        }
+        opened.finish_in_background();
+        self.has_connected
+            .fetch_or(outcome.is_ok(), Ordering::Relaxed);
+        outcome.map_err(|fault| fault.unwrap_or_else(|| self.fault_while_waiting_for(&servers)))
+    }
+
+    /// Returns the connections to the key's last known owner.
+    pub(super) fn owner_of(&self, key: &str) -> Result<Arc<Connections>, Fault> {
+        let topology = self.topology.read();
+        match topology.slots.owner(slot(key)) {
+            Some(index) => Ok(Arc::clone(&topology.connections[index])),
+            None if topology.connections.is_empty() => Err(self.no_map_fault()),
+            None => Err(Fault::no_reply(
+                &self.name,
+                "no server has the slot of the key",
+            )),
+        }
+    }
+
+    /// Returns the connections to each master.
+    pub(super) fn masters(&self) -> Vec<Arc<Connections>> {
+        self.topology.read().connections.clone()
+    }
+
+    /// Returns the connections to any server that is serving on the current runtime, preferring
+    /// the key's owner.
+    pub(super) fn any(&self, key: &str) -> Option<Arc<Connections>> {
+        let mut candidates = self.owner_of(key).ok().into_iter().chain(self.masters());
+        candidates.find(|known| known.serving().is_some())
+    }
+
+    /// Returns a receiver that is notified when the result of [`owner_of`](Self::owner_of) may have
+    /// changed.
+    pub(super) fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    /// Refreshes the slot map in the background. Call this when it may be stale.
+    pub(super) fn refresh(&self) {
+        self.refresh_needed.notify_one();
+    }
+
+    /// Records that the server named `by` redirected a request for the key, and returns the
+    /// connections to the target.
+    pub(super) fn redirected(&self, key: &str, to: &Redirection, by: &str) -> Arc<Connections> {
+        let host = match to.host.as_str() {
+            "" => host_of(by),
+            host => host,
+        };
+        let address = Address {
+            host: host.to_owned(),
+            port: to.port,
+        };
+        if !to.is_ask && self.assign(slot(key), &address) {
+            self.notify_of_change();
+            self.refresh();
+        }
+        self.redirect_target(address)
     }
 
     /// Returns the connections to the seeds.
@@ -196,7 +281,7 @@ impl Cluster {
     /// Closes all connections when we switch to another cluster. The new cluster may announce the
     /// same host names, while the open connections still lead to the old one.
     fn close_connections(&self) {
-        let masters = self.topology.read().connections.clone();
+        let masters = self.masters();
         let redirect_targets = std::mem::take(&mut *self.redirect_targets.lock());
         let redirect_targets = redirect_targets
             .into_values()
@@ -243,13 +328,13 @@ impl Cluster {
 
     /// Waits until we have a slot map, and returns the connections to its masters.
     async fn wait_for_topology(&self, deadline: Instant) -> Result<Vec<Arc<Connections>>, Fault> {
-        let mut changes = self.changes.subscribe();
+        let mut changes = self.changes();
         // We wait for a slow server until the deadline, but only retry unreachable servers for one
         // command timeout.
         let retry_until = deadline.min(Instant::now() + self.options.command_timeout);
         self.refresh();
         loop {
-            let connections = self.topology.read().connections.clone();
+            let connections = self.masters();
             if !connections.is_empty() {
                 return Ok(connections);
             }
@@ -284,93 +369,6 @@ impl Cluster {
             .or_else(|| Lookups::late(servers.iter().flat_map(|server| server.lookups())))
             .or(last)
             .unwrap_or_else(|| Fault::no_reply(&self.name, "the cluster has not replied"))
-    }
-
-    /// Connects to all masters. Succeeds if at least one is reachable and none of them fails with a
-    /// permanent error.
-    async fn connect(&self, watchdog: &Handle, mut deadline: Instant) -> Result<(), Fault> {
-        let servers = self.wait_for_topology(deadline).await?;
-        let mut opened = FanOut::new();
-        for (number, connections) in servers.iter().cloned().enumerate() {
-            let watchdog = watchdog.clone();
-            let opening = async move { connections.connect(&watchdog, deadline).await };
-            opened.push(number, opening);
-        }
-        let mut outcome = Err(None);
-        while let Ok(Some((_, connected))) = timeout_at(deadline, opened.next()).await {
-            match connected {
-                Ok(()) => {
-                    deadline = deadline.min(Instant::now() + WAIT_FOR_OTHER_SERVERS);
-                    outcome = Ok(());
-                }
-                Err(fault) if fault.permanent => return Err(fault),
-                Err(fault) if outcome.is_err() => outcome = Err(Some(fault)),
-                Err(_) => {}
-            }
-        }
-        opened.finish_in_background();
-        self.has_connected
-            .fetch_or(outcome.is_ok(), Ordering::Relaxed);
-        outcome.map_err(|fault| fault.unwrap_or_else(|| self.fault_while_waiting_for(&servers)))
-    }
-}
-
-impl ClusterServers for Cluster {
-    fn name(&self) -> &Arc<str> {
-        &self.name
-    }
-
-    fn push_listener(&self) -> &Arc<dyn PushListener> {
-        &self.listener
-    }
-
-    fn connect<'a>(&'a self, watchdog: &'a Handle, deadline: Instant) -> BackendFuture<'a, ()> {
-        Box::pin(self.connect(watchdog, deadline))
-    }
-
-    fn owner_of(&self, key: &str) -> Result<Arc<Connections>, Fault> {
-        let topology = self.topology.read();
-        match topology.slots.owner(slot(key)) {
-            Some(index) => Ok(Arc::clone(&topology.connections[index])),
-            None if topology.connections.is_empty() => Err(self.no_map_fault()),
-            None => Err(Fault::no_reply(
-                &self.name,
-                "no server has the slot of the key",
-            )),
-        }
-    }
-
-    fn masters(&self) -> Vec<Arc<Connections>> {
-        self.topology.read().connections.clone()
-    }
-
-    fn any(&self, key: &str) -> Option<Arc<Connections>> {
-        let mut candidates = self.owner_of(key).ok().into_iter().chain(self.masters());
-        candidates.find(|known| known.serving().is_some())
-    }
-
-    fn changes(&self) -> watch::Receiver<()> {
-        self.changes.subscribe()
-    }
-
-    fn refresh(&self) {
-        self.refresh_needed.notify_one();
-    }
-
-    fn redirected(&self, key: &str, to: &Redirection, by: &str) -> Arc<Connections> {
-        let host = match to.host.as_str() {
-            "" => host_of(by),
-            host => host,
-        };
-        let address = Address {
-            host: host.to_owned(),
-            port: to.port,
-        };
-        if !to.is_ask && self.assign(slot(key), &address) {
-            self.notify_of_change();
-            self.refresh();
-        }
-        self.redirect_target(address)
     }
 }
 

@@ -17,7 +17,6 @@ use crate::backend::redis::connection::facts::info::Role;
 use crate::backend::redis::dial::endpoint::{Endpoint, Monitors};
 use crate::backend::redis::errors::class::{is_rejection, server_error};
 use crate::backend::redis::errors::server_error::ServerError;
-use crate::backend::redis::router::ClusterServers;
 use crate::error::Fault;
 use crate::types::key::tag_for_slot;
 
@@ -82,7 +81,7 @@ impl Endpoint for Shard {
 
     fn on_moved_tag(&self) {
         if let Some(cluster) = self.cluster.upgrade() {
-            cluster.refresh_needed.notify_one();
+            cluster.refresh();
         }
     }
 }
