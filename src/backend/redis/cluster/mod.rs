@@ -225,13 +225,7 @@ impl Cluster {
     /// Creates the connection pool for a server. No connection is opened yet.
     fn connections(&self, info: ConnectionInfo, endpoint: impl Endpoint) -> Arc<Connections> {
         let listener = Arc::clone(&self.listener);
-        let options = self.options.clone();
-        Arc::new(Connections::new(
-            info,
-            Box::new(endpoint),
-            listener,
-            options,
-        ))
+        Connections::new(info, Arc::new(endpoint), listener, self.options.clone())
     }
 
     /// Creates the connection pool for a server announced by the cluster. No connection is opened

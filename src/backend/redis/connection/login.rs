@@ -25,22 +25,11 @@ pub(crate) struct LoginRefusals {
 }
 
 impl LoginRefusals {
-    /// Creates a tracker that gives the credentials provider time to catch up. The default tracker
-    /// allows no extra time, because credentials in a URL never change.
-    pub(crate) fn with_provider() -> Self {
+    /// Without a provider, no extra time is allowed, because credentials in a URL never change.
+    pub(crate) fn new(has_provider: bool) -> Self {
         Self {
-            has_provider: true,
+            has_provider,
             since: Mutex::default(),
-        }
-    }
-
-    /// Records that the login made at `logged_in` was rejected. Returns `true` if that is final.
-    fn on_refusal(&self, logged_in: Instant) -> bool {
-        let since = *self.since.lock().get_or_insert_with(Instant::now);
-        if self.has_provider {
-            logged_in > since + MAX_PROVIDER_LAG
-        } else {
-            logged_in > since
         }
     }
 }
@@ -64,7 +53,12 @@ impl Login {
 
     /// Records that the server rejected this login. Returns `true` if that is final.
     pub(crate) fn on_refusal(&self) -> bool {
-        self.refusals.on_refusal(self.made_at)
+        let since = *self.refusals.since.lock().get_or_insert_with(Instant::now);
+        if self.refusals.has_provider {
+            self.made_at > since + MAX_PROVIDER_LAG
+        } else {
+            self.made_at > since
+        }
     }
 
     /// Returns `true` if the provider might now return a different user with more permissions. A

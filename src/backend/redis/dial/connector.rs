@@ -94,7 +94,7 @@ static LAST_CONNECTION_ID: AtomicU64 = AtomicU64::new(0);
 pub(crate) struct Connector {
     /// The connection settings. The endpoint may override the address.
     info: ConnectionInfo,
-    pub(crate) endpoint: Box<dyn Endpoint>,
+    pub(crate) endpoint: Arc<dyn Endpoint>,
     /// The server's name, for messages. If the server can change, this is the initial name.
     pub(crate) server: Arc<str>,
     pub(crate) listener: Arc<dyn PushListener>,
@@ -157,7 +157,7 @@ pub(super) enum SubscribeOutcome {
 impl Connector {
     pub(crate) fn new(
         info: ConnectionInfo,
-        endpoint: Box<dyn Endpoint>,
+        endpoint: Arc<dyn Endpoint>,
         listener: Arc<dyn PushListener>,
         options: ConnectOptions,
     ) -> Arc<Self> {
@@ -167,10 +167,7 @@ impl Connector {
             .set_nodelay(true)
             .set_keepalive(redis::io::tcp::socket2::TcpKeepalive::new().with_time(KEEP_ALIVE));
         let named = || endpoint::describe_server(&*endpoint, &info.addr().to_string(), info.addr());
-        let login_refusals = match options.credentials {
-            Some(_) => LoginRefusals::with_provider(),
-            None => LoginRefusals::default(),
-        };
+        let login_refusals = LoginRefusals::new(options.credentials.is_some());
         let server = endpoint.current_server().unwrap_or_else(named);
         Arc::new_cyclic(|this: &Weak<Self>| Self {
             server,

@@ -26,22 +26,9 @@ impl DuplicateServer {
     }
 }
 
-/// The connections of all members of a quorum.
-#[derive(Default)]
+/// The connections of all members of a quorum. Each member uses a clone as its endpoint.
+#[derive(Clone, Default)]
 pub(crate) struct DistinctServers {
-    connections: Arc<Mutex<Vec<Admitted>>>,
-}
-
-impl DistinctServers {
-    /// Creates the endpoint for another member.
-    pub(crate) fn endpoint(&self) -> impl Endpoint {
-        MemberEndpoint {
-            connections: Arc::clone(&self.connections),
-        }
-    }
-}
-
-struct MemberEndpoint {
     connections: Arc<Mutex<Vec<Admitted>>>,
 }
 
@@ -60,7 +47,7 @@ impl Admitted {
     }
 }
 
-impl Endpoint for MemberEndpoint {
+impl Endpoint for DistinctServers {
     fn admit<'a>(
         &'a self,
         connection: &'a Connection,

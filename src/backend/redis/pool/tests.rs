@@ -59,7 +59,7 @@ async fn lookups_after(earlier: &[Duration], now: Duration, time: Duration) -> u
     let info = url.into_connection_info().unwrap();
     let connector = Connector::new(
         info,
-        Box::new(FixedEndpoint),
+        Arc::new(FixedEndpoint),
         Arc::new(NoopListener),
         options,
     );

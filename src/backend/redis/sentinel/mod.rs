@@ -111,8 +111,8 @@ impl Sentinels {
             hint: Notify::new(),
             address_reached: Notify::new(),
         });
-        let endpoint = Box::new(Arc::clone(&this));
-        let connections = Arc::new(Connections::new(template, endpoint, listener, options));
+        let endpoint = Arc::new(Arc::clone(&this));
+        let connections = Connections::new(template, endpoint, listener, options);
         let outcome = this.connections.set(Arc::downgrade(&connections));
         debug_assert!(outcome.is_ok(), "the sentinels were created here");
         (this, connections)
