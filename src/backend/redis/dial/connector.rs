@@ -42,13 +42,12 @@ use redis::{
 };
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
-use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::facts::look::Inspector;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
-use crate::backend::redis::connection::push::{MissingPush, PushReceiver, PushWarnings};
+use crate::backend::redis::connection::push::{MissingPush, PushReceiver};
 use crate::backend::redis::connection::replicas::ReplicaWait;
 use crate::backend::redis::connection::replicas::automatic::Masters;
 use crate::backend::redis::dial::auth::{explain_missing_colon, log_in};
@@ -58,7 +57,7 @@ use crate::backend::redis::dial::lookups::Lookups;
 use crate::backend::redis::dial::scheme;
 use crate::backend::redis::dial::settings::{ConnectOptions, await_provider};
 use crate::backend::redis::dial::stream::Dialler;
-use crate::backend::redis::dial::subscribe::Publish;
+use crate::backend::redis::dial::subscribe::{Publish, SubscribeOutcome, Subscriber};
 use crate::backend::redis::errors::class::{
     Resp3Refusal, fault_of, is_login_refused, is_not_resp, is_permanent_connect_error,
     is_protocol_mismatch,
@@ -105,12 +104,10 @@ pub(crate) struct Connector {
     hang_threshold: Mutex<Option<Duration>>,
     /// Until this time, the server is assumed not to support RESP3.
     resp2_until: Mutex<Option<Instant>>,
-    /// Whether pub/sub pushes were dropped in transit, or arrived as ordinary replies.
-    pub(super) drops_pushes: AtomicBool,
+    subscriber: Subscriber,
     /// Whether the error that `fault` last converted in this outage was an answer in another protocol.
     /// A call often runs out of time during the next attempt, and its error should still name that cause.
     had_foreign_answer: AtomicBool,
-    pub(super) push_warnings: PushWarnings,
     /// Throttles the warning that the server does not support user names.
     user_warning: Throttle,
     login_refusals: Arc<LoginRefusals>,
@@ -144,16 +141,6 @@ impl From<Fault> for Resp3Error {
     }
 }
 
-/// The result of subscribing to a connection's channel.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum SubscribeOutcome {
-    Confirmed,
-    Refused,
-    /// The confirmation or the test message did not arrive as a push. The connection is unusable,
-    /// because redis-rs may now match replies to the wrong requests.
-    Dropped,
-}
-
 impl Connector {
     pub(crate) fn new(
         info: ConnectionInfo,
@@ -170,6 +157,7 @@ impl Connector {
         let login_refusals = LoginRefusals::new(options.credentials.is_some());
         let server = endpoint.current_server().unwrap_or_else(named);
         Arc::new_cyclic(|this: &Weak<Self>| Self {
+            subscriber: Subscriber::new(Arc::clone(&server), Arc::clone(&endpoint)),
             server,
             inspector: Inspector::new(options.command_timeout, options.has_checks()),
             masters: Arc::new(Masters::new(
@@ -185,9 +173,7 @@ impl Connector {
             options,
             hang_threshold: Mutex::default(),
             resp2_until: Mutex::default(),
-            drops_pushes: AtomicBool::new(false),
             had_foreign_answer: AtomicBool::new(false),
-            push_warnings: PushWarnings::default(),
             user_warning: Throttle::once(),
             login_refusals: Arc::new(login_refusals),
         })
@@ -379,7 +365,7 @@ impl Connector {
         if target.dialler.info.redis_settings().protocol() == ProtocolVersion::RESP2 {
             let connection = self.open_resp2(target, deadline).await?;
             let why = "the url asks for RESP2";
-            self.push_warnings.warn(&self.server, MissingPush::All, why);
+            self.subscriber.warn(MissingPush::All, why);
             return Ok(connection);
         }
         if !self.may_speak_resp3() {
@@ -416,7 +402,7 @@ impl Connector {
                  are enabled"
             }
         };
-        self.push_warnings.warn(&self.server, MissingPush::All, why);
+        self.subscriber.warn(MissingPush::All, why);
         Ok(fallback)
     }
 
@@ -446,7 +432,10 @@ impl Connector {
             if !self.endpoint.wants_pushes() {
                 return Ok(connection);
             }
-            match self.enable_pushes(&mut connection, publish, deadline).await {
+            let enabling = self
+                .subscriber
+                .enable_pushes(&mut connection, publish, deadline);
+            match enabling.await {
                 // Reconnect, this time without subscribing.
                 Ok(SubscribeOutcome::Dropped) => {}
                 Ok(_) => return Ok(connection),
@@ -508,10 +497,7 @@ impl Connector {
         let connecting = target.dialler.connect(&target.addresses, settings, config);
         match timeout_at(deadline, connecting).await {
             Ok(dialled) => Ok(dialled.map(|dialled| {
-                let channel = match self.endpoint.tag() {
-                    Some(tag) => new_channel_in_slot_of(&tag),
-                    None => new_channel(),
-                };
+                let channel = self.subscriber.choose_channel();
                 let inspector = Arc::clone(&self.inspector);
                 Connection::new(dialled, health, channel, speaks_resp3, replicas, inspector)
             })),
@@ -540,14 +526,4 @@ impl Connector {
         }
         fault_of(is_permanent, &self.current_server(), error)
     }
-}
-
-/// Generates a unique channel name.
-pub(super) fn new_channel() -> String {
-    format!("redlease:{}", Uuid::new_v4())
-}
-
-/// Generates a unique channel name in the same slot as the hash tag.
-fn new_channel_in_slot_of(tag: &str) -> String {
-    format!("redlease:{{{tag}}}:{}", Uuid::new_v4())
 }

@@ -1,16 +1,18 @@
 //! Enables pushes on a new connection, for key changes and for grants.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::try_join;
 use redis::Value;
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::push::MissingPush;
-use crate::backend::redis::dial::connector::{Connector, SubscribeOutcome, new_channel};
+use crate::backend::redis::connection::push::{MissingPush, PushWarnings};
+use crate::backend::redis::dial::endpoint::Endpoint;
 use crate::backend::redis::errors::class::{is_hello_forbidden, is_out_of_memory, is_rejection};
 use crate::backend::redis::errors::failure::Failure;
 use crate::backend::timeout::pause_aware_timeout;
@@ -19,6 +21,16 @@ use crate::error::Fault;
 /// How long a message may arrive after the reply to its `PUBLISH`. Some servers deliver messages on
 /// a separate thread.
 const MAX_MESSAGE_DELAY: Duration = Duration::from_millis(500);
+
+/// Enables pushes on the new connections to one server.
+pub(super) struct Subscriber {
+    /// The server's name, for warnings.
+    server: Arc<str>,
+    endpoint: Arc<dyn Endpoint>,
+    /// Whether pub/sub pushes were dropped in transit, or arrived as ordinary replies.
+    drops_pushes: AtomicBool,
+    warnings: PushWarnings,
+}
 
 /// When a connection publishes the test message to its own channel.
 #[derive(Clone, Copy)]
@@ -32,6 +44,16 @@ pub(super) enum Publish {
     IfConfirmed,
 }
 
+/// The result of subscribing to a connection's channel.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SubscribeOutcome {
+    Confirmed,
+    Refused,
+    /// The confirmation or the test message did not arrive as a push. The connection is unusable,
+    /// because redis-rs may now match replies to the wrong requests.
+    Dropped,
+}
+
 /// The channel on which a connection receives grants.
 struct GrantChannel {
     name: String,
@@ -41,7 +63,29 @@ struct GrantChannel {
     is_provisional: bool,
 }
 
-impl Connector {
+impl Subscriber {
+    pub(super) fn new(server: Arc<str>, endpoint: Arc<dyn Endpoint>) -> Self {
+        Self {
+            server,
+            endpoint,
+            drops_pushes: AtomicBool::new(false),
+            warnings: PushWarnings::default(),
+        }
+    }
+
+    /// Generates a unique channel name. In a cluster, the channel is in one of the server's slots.
+    pub(super) fn choose_channel(&self) -> String {
+        match self.endpoint.tag() {
+            Some(tag) => format!("redlease:{{{tag}}}:{}", Uuid::new_v4()),
+            None => new_channel(),
+        }
+    }
+
+    /// Warns that the server sends no pushes of this kind, unless that has been logged before.
+    pub(super) fn warn(&self, missing: MissingPush, cause: &'static str) {
+        self.warnings.warn(&self.server, missing, cause);
+    }
+
     /// Reads the server's `INFO` and enables notifications for key changes and grants, in a single
     /// round trip if possible.
     ///
@@ -61,7 +105,7 @@ impl Connector {
         if grants.subscription == SubscribeOutcome::Dropped {
             self.drops_pushes.store(true, Ordering::Relaxed);
             let why = "push messages are dropped in transit, or arrive as ordinary replies";
-            self.push_warnings.warn(&self.server, MissingPush::All, why);
+            self.warn(MissingPush::All, why);
             return Ok(SubscribeOutcome::Dropped);
         }
         connection.receives_grants = grants.subscription == SubscribeOutcome::Confirmed;
@@ -96,8 +140,7 @@ impl Connector {
             Err(Failure::Fault(fault)) if !is_rejection(&fault) => Err(fault),
             Err(_) => {
                 let why = "the server refuses CLIENT TRACKING or CLIENT CACHING";
-                self.push_warnings
-                    .warn(&self.server, MissingPush::Changes, why);
+                self.warn(MissingPush::Changes, why);
                 Ok(false)
             }
         }
@@ -143,8 +186,7 @@ impl Connector {
             .await?;
         if grants.subscription == SubscribeOutcome::Refused {
             let why = "the server refuses to subscribe or to publish";
-            self.push_warnings
-                .warn(&self.server, MissingPush::Grants, why);
+            self.warn(MissingPush::Grants, why);
         }
         Ok(grants)
     }
@@ -235,6 +277,11 @@ impl Connector {
         }
         Ok(None)
     }
+}
+
+/// Generates a unique channel name without a hash tag.
+fn new_channel() -> String {
+    format!("redlease:{}", Uuid::new_v4())
 }
 
 /// Returns `true` if the message just published to the connection's channel arrives as a push.
