@@ -1,5 +1,5 @@
-//! Defines `Endpoint`, which chooses the server that a [`Connections`](super::Connections) pool
-//! connects to, and `AddressMap`, which translates addresses announced by a cluster or by Sentinel.
+//! Defines `Endpoint`, which chooses the server that a pool connects to, and `AddressMap`, which
+//! translates addresses announced by a cluster or by Sentinel.
 
 use std::fmt;
 use std::future::ready;

@@ -18,10 +18,10 @@ use parking_lot::Mutex;
 use crate::util::fork::PerProcess;
 
 /// The minimum interval between extra attempts to the same server.
-pub(crate) const INTERVAL: Duration = Duration::from_millis(125);
+pub(super) const INTERVAL: Duration = Duration::from_millis(125);
 
 /// Returns `true` if an extra attempt to `server` may start now.
-pub(crate) fn may_begin(server: Arc<str>) -> bool {
+pub(super) fn may_begin(server: Arc<str>) -> bool {
     static RECENT: PerProcess<Mutex<BTreeMap<Arc<str>, Instant>>> = PerProcess::new(Mutex::default);
     let mut recent = RECENT.get().lock();
     recent.retain(|_, began| began.elapsed() < INTERVAL);

@@ -8,10 +8,12 @@ pub(crate) mod auth;
 pub(crate) mod connector;
 pub(crate) mod distinct_servers;
 pub(crate) mod endpoint;
-pub(crate) mod extra_attempts;
+mod extra_attempts;
 pub(crate) mod lookups;
 pub(crate) mod scheme;
 pub(crate) mod settings;
 pub(crate) mod stream;
 mod subscribe;
+#[cfg(test)]
+mod tests;
 mod witness;

@@ -18,22 +18,11 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::facts::info::Role;
-use crate::backend::redis::pool::Connections;
+use crate::backend::redis::pool::{CheckPause, Connections};
 use crate::telemetry::events::{emit, event};
 
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(10 * 60);
-pub(super) const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The backoff after a check has replaced connections. It grows as long as the checks keep doing so.
-///
-/// The check can keep giving the wrong answer, because a hosted service may count subscribers
-/// differently from Redis, and DNS servers may disagree with each other.
-#[derive(Clone, Copy)]
-pub(super) struct CheckPause {
-    length: Duration,
-    end: Instant,
-}
 
 /// How a new connection's server compares with the server of the other connections.
 enum Comparison {

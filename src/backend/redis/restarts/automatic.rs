@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::backend::InGrace;
 use crate::backend::redis::connection::facts::info::ServerInfo;
-use crate::backend::redis::restarts::{remaining_grace, report_grace};
+use crate::backend::redis::restarts::period::{remaining_grace, report_grace};
 use crate::util::fork::PerProcess;
 
 /// Twice the longest time that a holder leaves between two attempts to reconnect and check.

@@ -1,15 +1,18 @@
 //! Tests when a connector starts an extra attempt, after earlier connections had slow lookups.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use redis::IntoConnectionInfo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
-use tokio::time::{advance, pause, resume, sleep, timeout};
+use tokio::time::{Instant, advance, pause, resume, sleep, timeout};
 
-use super::*;
+use crate::backend::redis::dial::connector::Connector;
 use crate::backend::redis::dial::endpoint::FixedEndpoint;
 use crate::backend::redis::dial::extra_attempts;
+use crate::backend::redis::dial::settings::ConnectOptions;
 use crate::backend::tests::NoopListener;
 use crate::util::dns::Resolver;
 
