@@ -1,4 +1,4 @@
-//! Recognizes errors that mean that no file descriptor is free.
+//! Finds the operating system's code in an error, and recognizes that no file descriptor is free.
 
 use std::error::Error;
 use std::io;
@@ -17,13 +17,17 @@ const CODES: [i32; 2] = [4, 10024];
 
 /// Returns `true` if `error` or one of its sources is "too many open files".
 pub(crate) fn is_out_of_descriptors(error: &(dyn Error + 'static)) -> bool {
-    successors(Some(error), |&error| error.source()).any(|error| {
+    os_error_code(error).is_some_and(|code| CODES.contains(&code))
+}
+
+/// Returns the operating system's code for `error` or one of its sources.
+pub(crate) fn os_error_code(error: &(dyn Error + 'static)) -> Option<i32> {
+    successors(Some(error), |&error| error.source()).find_map(|error| {
         // redis-rs keeps the source of its errors in an `Arc`.
         let error = match error.downcast_ref::<Arc<dyn Error + Send + Sync>>() {
             Some(shared) => &**shared,
             None => error,
         };
-        let code = error.downcast_ref().and_then(io::Error::raw_os_error);
-        code.is_some_and(|code| CODES.contains(&code))
+        error.downcast_ref().and_then(io::Error::raw_os_error)
     })
 }

@@ -3,8 +3,6 @@
 //! Servers and proxies identify their errors only by text. All parsing of that text is in
 //! [`server_error`](super::server_error), and this module works with the resulting [`ServerError`].
 
-use std::error::Error as StdError;
-use std::io;
 use std::sync::Arc;
 
 use redis::{ErrorKind, RedisError, RetryMethod};
@@ -16,7 +14,7 @@ use crate::backend::redis::errors::server_error::{
 use crate::backend::server_health::Access;
 use crate::config::tls;
 use crate::error::{Fault, RefusalReason, is_reply};
-use crate::util::descriptors::is_out_of_descriptors;
+use crate::util::descriptors::{is_out_of_descriptors, os_error_code};
 
 /// The `errno` value for "operation not permitted".
 const EPERM: i32 = 1;
@@ -165,13 +163,7 @@ pub(crate) fn is_forbidden(fault: &Fault) -> bool {
 /// Returns `true` if the server rejects the login, or does not let the user run scripts at all. An
 /// open connection gets these errors after a `RESET`, or after its user has been disabled.
 pub(crate) fn is_login_refused(fault: &Fault) -> bool {
-    matches!(
-        server_error(fault),
-        ServerError::NotLoggedIn
-            | ServerError::WrongCredentials
-            | ServerError::InvalidPassword
-            | ServerError::NoPermission(Permission::Scripts)
-    )
+    server_error(fault).refuses_login()
 }
 
 /// Returns `true` if the user lacks permission for one of a script's keys or commands.
@@ -267,11 +259,7 @@ fn redis_error(fault: &Fault) -> Option<&RedisError> {
 /// Returns `true` if connecting failed with `EPERM`. Some networks return this while a service has
 /// no running server.
 fn is_no_route(error: &RedisError) -> bool {
-    let shared = error.source().and_then(|source| source.downcast_ref());
-    let code = shared.and_then(|shared: &Arc<dyn StdError + Send + Sync>| {
-        shared.downcast_ref::<io::Error>()?.raw_os_error()
-    });
-    code == Some(EPERM)
+    os_error_code(error) == Some(EPERM)
 }
 
 /// Returns `true` if the connection closed before the reply was complete.

@@ -171,6 +171,17 @@ impl ServerError {
         }
     }
 
+    /// Returns `true` if the server rejects the login, or does not let the user run scripts at all.
+    pub(super) fn refuses_login(self) -> bool {
+        matches!(
+            self,
+            Self::NotLoggedIn
+                | Self::WrongCredentials
+                | Self::InvalidPassword
+                | Self::NoPermission(Permission::Scripts)
+        )
+    }
+
     /// Parses an error from its message. Before Redis 7, an error from a command inside a script is
     /// only reported as text, and hosted services use their own wording.
     ///
@@ -250,14 +261,8 @@ pub(super) fn refusal_reason(error: &RedisError) -> Option<RefusalReason> {
 
 /// Returns `true` if the server gives this error for every script, even one that only reads.
 pub(super) fn affects_all_scripts(error: &RedisError) -> bool {
-    let is_denied = matches!(
-        ServerError::parse(error),
-        ServerError::NotLoggedIn
-            | ServerError::WrongCredentials
-            | ServerError::InvalidPassword
-            | ServerError::ProtectedMode
-            | ServerError::NoPermission(Permission::Scripts)
-    );
+    let parsed = ServerError::parse(error);
+    let is_denied = parsed.refuses_login() || parsed == ServerError::ProtectedMode;
     is_denied || mentions_any(error, &["BUSY", "LOADING", "max number of clients"])
 }
 
