@@ -20,11 +20,11 @@ mod shard;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use redis::{ConnectionAddr, ConnectionInfo};
+use redis::ConnectionInfo;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
@@ -58,7 +58,7 @@ pub(crate) struct Cluster {
     seeds: Vec<ConnectionInfo>,
     /// The connections to the seeds. We keep them between refreshes because they track when they
     /// were last opened, which limits how often we reconnect (C3).
-    seed_connections: OnceLock<Vec<Arc<Connections>>>,
+    seed_connections: Vec<Arc<Connections>>,
     pub(super) listener: Arc<dyn PushListener>,
     options: ConnectOptions,
     topology: RwLock<Topology>,
@@ -108,10 +108,13 @@ impl Cluster {
     ) -> Arc<Self> {
         let names: Vec<_> = seeds.iter().map(|seed| seed.addr().to_string()).collect();
         let name = names.join(", ").into();
+        let connections_to_seed =
+            |seed| Connections::new(seed, Arc::new(Seed), Arc::clone(&listener), options.clone());
+        let seed_connections = seeds.iter().cloned().map(connections_to_seed).collect();
         Arc::new_cyclic(|this| Self {
             name,
             seeds,
-            seed_connections: OnceLock::new(),
+            seed_connections,
             listener,
             options,
             topology: RwLock::new(Topology {
@@ -214,20 +217,6 @@ impl Cluster {
         self.redirect_target(address)
     }
 
-    /// Returns the connections to the seeds.
-    fn seed_connections(&self) -> &[Arc<Connections>] {
-        self.seed_connections.get_or_init(|| {
-            let seeds = self.seeds.iter().cloned();
-            seeds.map(|seed| self.connections(seed, Seed)).collect()
-        })
-    }
-
-    /// Creates the connection pool for a server. No connection is opened yet.
-    fn connections(&self, info: ConnectionInfo, endpoint: impl Endpoint) -> Arc<Connections> {
-        let listener = Arc::clone(&self.listener);
-        Connections::new(info, Arc::new(endpoint), listener, self.options.clone())
-    }
-
     /// Creates the connection pool for a server announced by the cluster. No connection is opened
     /// yet.
     fn connections_to(&self, address: &Address) -> Arc<Connections> {
@@ -235,9 +224,11 @@ impl Cluster {
             cluster: Weak::clone(&self.this),
             address: address.clone(),
         };
-        let info = self.seeds[0].clone();
-        let address = with_same_tls(info.addr(), address.host.clone(), address.port);
-        self.connections(info.set_addr(address), endpoint)
+        let seed = &self.seeds[0];
+        let address = with_same_tls(seed.addr(), address.host.clone(), address.port);
+        let info = seed.clone().set_addr(address);
+        let listener = Arc::clone(&self.listener);
+        Connections::new(info, Arc::new(endpoint), listener, self.options.clone())
     }
 
     /// Replaces the slot map.
@@ -348,7 +339,7 @@ impl Cluster {
 
     /// Returns the fault to report for a request while there is no slot map.
     fn no_map_fault(&self) -> Fault {
-        self.fault_while_waiting_for(self.seed_connections())
+        self.fault_while_waiting_for(&self.seed_connections)
     }
 
     /// Returns the fault for a caller that has run out of time while waiting for any of `servers`.
@@ -363,18 +354,6 @@ impl Cluster {
             .or_else(|| Lookups::late(servers.iter().flat_map(|server| server.lookups())))
             .or(last)
             .unwrap_or_else(|| Fault::no_reply(&self.name, "the cluster has not replied"))
-    }
-}
-
-impl Address {
-    fn of(address: &ConnectionAddr) -> Self {
-        let (host, port) = match address {
-            ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
-                (host.clone(), *port)
-            }
-            other => (other.to_string(), 0),
-        };
-        Self { host, port }
     }
 }
 

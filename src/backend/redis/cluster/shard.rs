@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use redis::{ConnectionInfo, Value};
+use redis::{ConnectionAddr, ConnectionInfo, Value};
 use tokio::time::Instant;
 
 use crate::backend::BackendFuture;
@@ -28,7 +28,12 @@ pub(super) struct Shard {
 
 impl Shard {
     fn is_at(&self, seed: &ConnectionInfo) -> bool {
-        Address::of(seed.addr()) == self.address
+        match seed.addr() {
+            ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
+                *host == self.address.host && *port == self.address.port
+            }
+            _ => false,
+        }
     }
 
     /// Returns the nodes that identify our cluster. The server must know at least one of them
