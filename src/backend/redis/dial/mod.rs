@@ -4,15 +4,15 @@
 //! [`stream`], logs in ([`auth`]) and enables pushes ([`subscribe`]). Sentinels need no endpoint and no
 //! pushes, but use the same lookups, streams and check of the [`scheme`].
 
-pub(crate) mod auth;
-pub(crate) mod connector;
+pub(super) mod auth;
+pub(super) mod connector;
 pub(crate) mod distinct_servers;
 pub(crate) mod endpoint;
 mod extra_attempts;
-pub(crate) mod lookups;
-pub(crate) mod scheme;
+pub(super) mod lookups;
+pub(super) mod scheme;
 pub(crate) mod settings;
-pub(crate) mod stream;
+pub(super) mod stream;
 mod subscribe;
 #[cfg(test)]
 mod tests;

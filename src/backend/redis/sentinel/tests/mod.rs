@@ -81,7 +81,7 @@ fn only_a_newer_round_with_a_different_master_changes_the_server() {
             start + Duration::from_secs(round),
             &reported(port),
         );
-        let server = connections.current_server().to_string();
+        let server = connections.connector.current_server().to_string();
         (server, server_changes.0.load(Ordering::Relaxed))
     };
     assert_eq!(
