@@ -48,8 +48,8 @@ use crate::backend::redis::connection::facts::look::Inspector;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
 use crate::backend::redis::connection::push::{MissingPush, PushReceiver};
-use crate::backend::redis::connection::replicas::ReplicaWait;
 use crate::backend::redis::connection::replicas::automatic::Masters;
+use crate::backend::redis::connection::replicas::{ReplicaWait, Setting};
 use crate::backend::redis::dial::auth::{explain_missing_colon, log_in};
 use crate::backend::redis::dial::endpoint::{self, Endpoint};
 use crate::backend::redis::dial::extra_attempts;
@@ -311,7 +311,9 @@ impl Connector {
         }
         self.endpoint.admit(&connection, deadline).await?;
         if connection.replicas.is_explicit() {
-            self.check_wait(&connection, deadline).await?;
+            connection
+                .refuse_fake_wait(self.was_reached(), deadline)
+                .await?;
         }
         Ok(connection)
     }
@@ -486,7 +488,10 @@ impl Connector {
             .set_pipeline_buffer_size(MAX_QUEUED_REQUESTS)
             .set_write_backpressure_boundary(MAX_WRITE_BYTES);
         let speaks_resp3 = settings.protocol() != ProtocolVersion::RESP2;
-        let replicas = ReplicaWait::new(self.replica_setting(speaks_resp3));
+        let replicas = ReplicaWait::new(match self.endpoint.wants_pushes() {
+            true => Setting::new(self.options.replicas, speaks_resp3, &self.masters),
+            false => Setting::Off,
+        });
         if speaks_resp3 {
             config = config.set_push_sender(PushReceiver {
                 health: Arc::clone(&health),

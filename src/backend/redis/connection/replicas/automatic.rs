@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 // Connections on different runtimes share the state, and tests can pause the clock of one of them.
 use std::time::{Duration, Instant};
 
-use futures_util::future::{BoxFuture, Fuse, FusedFuture, FutureExt};
+use futures_util::future::{Fuse, FusedFuture, FutureExt};
 use parking_lot::Mutex;
 use redis::Value;
 use tokio::runtime::Handle;
@@ -24,6 +24,7 @@ use crate::backend::redis::connection::replicas::state::{Answer, LookNeed, State
 use crate::backend::redis::connection::replicas::wait::{
     Outcome, RequiredReplicas, WaitResult, Waited,
 };
+use crate::backend::redis::connection::replicas::witness::Witness;
 use crate::backend::redis::connection::replicas::{Deadlines, Proof};
 use crate::backend::redis::errors::class::{is_loading, is_wait_on_a_replica};
 use crate::backend::timeout::pause_aware_sleep;
@@ -36,21 +37,12 @@ use crate::util::task::spawn_boxed_on;
 /// connection for this long.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Whoever decides on failovers.
-pub(crate) trait Witness: Send + Sync {
-    /// Asks whether the connection's server is still the master.
-    fn ask<'a>(&'a self, connection: &'a Connection) -> BoxFuture<'a, Answer>;
-
-    /// Returns the watchdog's runtime, once the locker has tried to connect.
-    fn watchdog(&self) -> Option<Handle>;
-}
-
 /// The servers that one address, or one name of a Sentinel master, leads to over time.
 pub(crate) struct Masters {
     witness: Weak<dyn Witness>,
     /// Whether sentinels or a cluster can replace the master.
     is_monitored: bool,
-    required: RequiredReplicas,
+    pub(super) required: RequiredReplicas,
     /// The processes that we have a connection to, with their `run_id`.
     processes: Mutex<Vec<(String, Weak<Master>)>>,
     /// The last change of [`State::had_replica`] in any of them.
@@ -290,7 +282,10 @@ impl Automatic {
         };
         let (runtime, connection) = (witness.watchdog(), Arc::clone(connection));
         spawn_boxed_on(&runtime.unwrap_or_else(Handle::current), async move {
-            *answer = witness.ask(&connection).await;
+            *answer = witness
+                .ask(&connection)
+                .await
+                .unwrap_or_else(Answer::Unknown);
         });
     }
 

@@ -1,16 +1,19 @@
 //! Decides whether a master's replicas have received a connection's writes (P14).
 //!
-//! [`wait`] sends `WAIT`, right behind a script if the [`forecast`] is good. If the user has set a count, that is all. Otherwise, [`state`] has the rules
-//! for when to wait and when to continue without a replica, [`automatic`] carries them out, and
-//! [`report`] tells the operator.
+//! [`wait`] sends `WAIT`, right behind a script if the [`forecast`] is good. If the user has set a count,
+//! that is all, and [`support`] checks that it works. Otherwise, [`state`] has the rules for when to wait
+//! and when a [`witness`] can stand in for the replica, [`automatic`] carries them out, and [`report`]
+//! tells the operator.
 
 pub(crate) mod automatic;
 mod forecast;
 mod report;
 pub(crate) mod state;
+mod support;
 #[cfg(test)]
 mod tests;
 pub(crate) mod wait;
+pub(crate) mod witness;
 
 use std::sync::Arc;
 
@@ -18,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::facts::info::{Replicas, ServerInfo};
-use crate::backend::redis::connection::replicas::automatic::Automatic;
+use crate::backend::redis::connection::replicas::automatic::{Automatic, Masters};
 use crate::backend::redis::connection::replicas::forecast::Forecast;
 use crate::backend::redis::connection::replicas::state::LookNeed;
 use crate::backend::redis::connection::replicas::wait::{
@@ -52,6 +55,21 @@ pub(crate) enum Proof {
     Replica,
     /// No replica is required, or a witness has vouched for the master.
     NoReplica,
+}
+
+impl Setting {
+    /// `count` is the value of `wait_for_replicas`, if it is set.
+    pub(crate) fn new(count: Option<u32>, speaks_resp3: bool, masters: &Arc<Masters>) -> Self {
+        match count {
+            Some(count @ 1..) => Self::Explicit(RequiredReplicas {
+                count,
+                ..masters.required
+            }),
+            None if speaks_resp3 => Self::Automatic(Automatic::new(masters)),
+            // A RESP2 server may be a proxy that closes the connection on an unknown command.
+            None | Some(0) => Self::Off,
+        }
+    }
 }
 
 impl ReplicaWait {

@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::backend::redis::connection::Connection;
-use crate::error::{Fault, RefusalReason, TooFewReplicas};
+use crate::error::{Fault, TooFewReplicas};
 use crate::telemetry::metrics::measurement::Measurement;
 use crate::telemetry::metrics::record;
 use crate::util::panic::catch_panic;
@@ -32,14 +32,12 @@ use crate::util::task::yield_once;
 /// The timeout for `WAIT` is the command timeout divided by this number.
 const WAITS_PER_COMMAND_TIMEOUT: u32 = 4;
 /// `WAIT` takes its timeout in milliseconds, and treats 0 as no timeout.
-pub(crate) const MIN_WAIT: Duration = Duration::from_millis(1);
+pub(super) const MIN_WAIT: Duration = Duration::from_millis(1);
 /// `WAIT` delays the releases and heartbeats behind it, so it is kept short even if
 /// `command_timeout` is long.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 /// How far a `WAIT` can overrun its timeout, given that we [wake the server](Connection::send_waking).
 const SERVER_DELAY: Duration = Duration::from_millis(150);
-/// More replicas than any master has, but few enough to be a valid argument everywhere.
-const IMPOSSIBLE_REPLICAS: u32 = 1000;
 /// How long after its timeout a `WAIT` has expired on a server that counts whole milliseconds.
 const FIRST_WAKE_UP: Duration = Duration::from_millis(3);
 /// This many pings cover most of a second, after which any server has had a tick.
@@ -162,7 +160,7 @@ impl Connection {
     }
 
     /// Sends a `WAIT` that confirms no write. Its `timeout` must be too short to hold up other requests.
-    pub(crate) async fn probe_wait(
+    pub(super) async fn probe_wait(
         &self,
         count: u32,
         timeout: Duration,
@@ -171,24 +169,6 @@ impl Connection {
         let wait = wait_command(count, timeout);
         self.send_waking(self.request(&wait, deadline), timeout)
             .await
-    }
-
-    /// Fails if the server replies to `WAIT n` with `n` regardless of its replicas, as some proxies
-    /// do (P14), or with an error.
-    pub(crate) async fn refuse_fake_wait(&self, deadline: Instant) -> Result<(), Fault> {
-        match self
-            .probe_wait(IMPOSSIBLE_REPLICAS, MIN_WAIT, deadline)
-            .await?
-        {
-            Value::Int(confirmed) if confirmed >= IMPOSSIBLE_REPLICAS.into() => {
-                let text = format!(
-                    "WAIT claims that {confirmed} replicas have confirmed, so a proxy is replying \
-                     without asking the server: connect to the server directly"
-                );
-                Err(self.refusal(text).because(RefusalReason::FakeWait))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Awaits the reply to a `WAIT`, and sends pings whenever an idle server would only act at its next
@@ -207,12 +187,6 @@ impl Connection {
             reply = wait => reply,
             never = wake => never,
         }
-    }
-
-    /// Creates the fault for a server on which `WAIT` is not available.
-    pub(crate) fn missing_wait(&self, why: &str) -> Fault {
-        let text = format!("wait_for_replicas needs the command WAIT, but {why}");
-        self.refusal(text).because(RefusalReason::MissingCommand)
     }
 
     /// Sends one `WAIT` for the callers.

@@ -7,9 +7,6 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::replicas::wait::MIN_WAIT;
-use crate::backend::redis::errors::class::{is_rejection, is_wait_on_a_replica};
 use crate::backend::redis::server::Server;
 use crate::error::Fault;
 
@@ -39,37 +36,13 @@ impl Server {
             connection.report_sharded();
         }
         self.check_uptime(&connection)?;
-        self.check_wait(&connection, deadline).await?;
+        connection.ensure_has_wait(self.layout(), deadline).await?;
         if !self.is_checked.swap(true, Ordering::Relaxed)
             && let Some(endpoint) = self.router.endpoint()
         {
             endpoint.on_locker_connected();
         }
         Ok(())
-    }
-
-    /// Fails if replicas are required and the server does not support `WAIT`. It is not an error if
-    /// the server currently has too few replicas.
-    async fn check_wait(&self, connection: &Connection, deadline: Instant) -> Result<(), Fault> {
-        if !connection.replicas.is_explicit() {
-            return Ok(());
-        }
-        let refuse = |why: &str| Err(connection.missing_wait(why));
-        if self.layout().is_proxied() {
-            return refuse("a proxy spreads the keys over several servers");
-        }
-        // Waiting for zero replicas would be quicker, but Kvrocks rejects that.
-        let Err(fault) = connection.probe_wait(1, MIN_WAIT, deadline).await else {
-            return Ok(());
-        };
-        if is_rejection(&fault) && fault.permanent {
-            refuse(&format!("it is refused: {}", fault.cause))
-        } else if is_wait_on_a_replica(&fault) {
-            // The replica may be promoted later.
-            Ok(())
-        } else {
-            Err(fault)
-        }
     }
 
     /// Generates a key name that no lock uses, for the checks at connect time.
