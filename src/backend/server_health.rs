@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::error::{Cause, Fault};
-use crate::telemetry::events::{emit, event};
+use crate::telemetry::events::event;
 use crate::telemetry::metrics::measurement::Measurement;
 use crate::telemetry::metrics::{self, record};
 use crate::telemetry::throttle::Throttle;
@@ -231,39 +231,33 @@ impl Report {
     pub(in crate::backend) fn send(self) {
         let server = self.server;
         match self.change {
-            Change::FailedAtStartup(cause) => emit(move || {
-                event!(
-                    warn,
-                    "connected_without_server",
-                    %server,
-                    %cause,
-                    "connected without one of the listed servers"
-                );
-            }),
+            Change::FailedAtStartup(cause) => event!(
+                warn,
+                "connected_without_server",
+                %server,
+                %cause,
+                "connected without one of the listed servers"
+            ),
             Change::KeepsFailing { warning } => {
                 record(Measurement::ServerFailed(Arc::clone(&server)));
                 let Some((cause, failing)) = warning else {
                     return;
                 };
-                emit(move || {
-                    event!(
-                        warn,
-                        "server_failing",
-                        %server,
-                        %cause,
-                        ?failing,
-                        "a quorum server or a sentinel keeps failing"
-                    );
-                });
-            }
-            Change::Recovered => emit(move || {
                 event!(
-                    info,
-                    "server_recovered",
+                    warn,
+                    "server_failing",
                     %server,
-                    "a quorum server or a sentinel is working again"
+                    %cause,
+                    ?failing,
+                    "a quorum server or a sentinel keeps failing"
                 );
-            }),
+            }
+            Change::Recovered => event!(
+                info,
+                "server_recovered",
+                %server,
+                "a quorum server or a sentinel is working again"
+            ),
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::config::url_options::option_conflict;
 use crate::config::url_parts::ends_credentials;
 use crate::config::url_typos::is_mistyped;
 use crate::error::Error;
-use crate::telemetry::events::{emit, event};
+use crate::telemetry::events::event;
 
 const FORM: &str = "the redis url is not usable: write redis://USER:PASSWORD@HOST:PORT/DATABASE, \
                     rediss://… for TLS, or unix:///PATH; in the user and the password, write / as \
@@ -167,14 +167,12 @@ fn ignored_options(url: &str) -> Vec<(String, String)> {
 }
 
 fn report_ignored_options(server: String) {
-    emit(move || {
-        event!(
-            warn,
-            "url_options_ignored",
-            server,
-            "the redis url has options that redlease does not know: they have no effect"
-        );
-    });
+    event!(
+        warn,
+        "url_options_ignored",
+        server,
+        "the redis url has options that redlease does not know: they have no effect"
+    );
 }
 
 fn refuse<T>(problem: &str) -> Result<T, Error> {

@@ -12,7 +12,7 @@ use crate::backend::Claim;
 use crate::engine::{Incident, LockerCore, OwnedLock};
 use crate::error::Fault;
 use crate::table::{ClaimRecord, LeaseRef};
-use crate::telemetry::events::{emit, emit_debug, event, lease_event};
+use crate::telemetry::events::{event, lease_event};
 use crate::telemetry::is_debug;
 use crate::telemetry::metrics::measurement::{HandoverPath, Measurement};
 use crate::telemetry::metrics::{self, record};
@@ -60,9 +60,7 @@ impl Drop for GuardLifetime {
         record(Measurement::Released { kind, held });
         // If the lease was lost instead, that was already reported when it happened.
         if ended.lease.was_released() {
-            emit_debug(move || {
-                lease_event!(debug, "lock_released", ended, ?held, "lock released");
-            });
+            lease_event!(debug, "lock_released", ended, ?held, "lock released");
         }
     }
 }
@@ -74,15 +72,13 @@ pub(crate) fn report_handed_over(lock: &OwnedLock, through: HandoverPath) {
         return;
     }
     let held = lock.first().clone();
-    emit_debug(move || {
-        lease_event!(
-            debug,
-            "lock_handed_over",
-            held,
-            through = through.as_str(),
-            "the lock was handed over"
-        );
-    });
+    lease_event!(
+        debug,
+        "lock_handed_over",
+        held,
+        through = through.as_str(),
+        "the lock was handed over"
+    );
 }
 
 /// Reports a renewal, and how long the reply took.
@@ -93,9 +89,7 @@ pub(super) fn report_renewed(held: &LeaseRef, took: Duration) {
         return;
     }
     let held = held.clone();
-    emit_debug(move || {
-        lease_event!(debug, "lease_renewed", held, ?took, "the lease was renewed");
-    });
+    lease_event!(debug, "lease_renewed", held, ?took, "the lease was renewed");
 }
 
 impl LockerCore {
@@ -116,9 +110,7 @@ impl LockerCore {
             return;
         }
         let held = held.clone();
-        emit(move || {
-            lease_event!(warn, "lease_lost", held, %reason, "the lease was lost");
-        });
+        lease_event!(warn, "lease_lost", held, %reason, "the lease was lost");
     }
 
     /// Reports a release that was abandoned.
@@ -128,17 +120,15 @@ impl LockerCore {
         }
         let claim = Arc::clone(claim);
         let fault = fault.clone();
-        emit(move || {
-            event!(
-                warn,
-                "release_unconfirmed",
-                lock = %claim.key.name(),
-                owner = %claim.owner(),
-                server = %fault.server,
-                cause = %fault.cause,
-                "a release was not confirmed; the key will be freed when its ttl expires"
-            );
-        });
+        event!(
+            warn,
+            "release_unconfirmed",
+            lock = %claim.key.name(),
+            owner = %claim.owner(),
+            server = %fault.server,
+            cause = %fault.cause,
+            "a release was not confirmed; the key will be freed when its ttl expires"
+        );
     }
 
     /// Records that an incident affects a lock. Returns `true` for the first lock, which the caller
@@ -173,53 +163,45 @@ pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
     }
     let fault = fault.clone();
     if fault.is_unconfirmed() {
-        return emit(move || {
-            event!(
-                warn,
-                "too_few_replicas",
-                server = %fault.server,
-                cause = %fault.cause,
-                "locks cannot be acquired or renewed because too few replicas confirm writes"
-            );
-        });
-    }
-    if fault.is_error_reply() {
-        return emit(move || {
-            event!(
-                warn,
-                "writes_refused",
-                server = %fault.server,
-                cause = %fault.cause,
-                "redis is refusing writes; retrying"
-            );
-        });
-    }
-    emit(move || {
-        event!(
+        return event!(
             warn,
-            "server_silent",
+            "too_few_replicas",
             server = %fault.server,
             cause = %fault.cause,
-            ?silent,
-            "redis is not responding; retrying"
+            "locks cannot be acquired or renewed because too few replicas confirm writes"
         );
-    });
+    }
+    if fault.is_error_reply() {
+        return event!(
+            warn,
+            "writes_refused",
+            server = %fault.server,
+            cause = %fault.cause,
+            "redis is refusing writes; retrying"
+        );
+    }
+    event!(
+        warn,
+        "server_silent",
+        server = %fault.server,
+        cause = %fault.cause,
+        ?silent,
+        "redis is not responding; retrying"
+    );
 }
 
 /// Reports a renewal or check that failed. `silent` is how long the lease has had no reply.
 pub(super) fn report_failed_renewal(held: LeaseRef, fault: Fault, silent: Duration) {
     record(Measurement::NotRenewed);
     report_outage(&fault, silent);
-    emit_debug(move || {
-        lease_event!(
-            debug,
-            "renewal_failed",
-            held,
-            server = %fault.server,
-            cause = %fault.cause,
-            "a renewal failed; retrying"
-        );
-    });
+    lease_event!(
+        debug,
+        "renewal_failed",
+        held,
+        server = %fault.server,
+        cause = %fault.cause,
+        "a renewal failed; retrying"
+    );
 }
 
 /// Reports how many additional locks an incident affected, and names some of them.
@@ -228,18 +210,16 @@ fn report_incident_summary(incident: Incident, mut locks: Vec<Arc<str>>) {
     locks.truncate(MAX_LOCKS_IN_SUMMARY);
     match incident {
         _ if count == 0 => {}
-        Incident::Lost(reason) => emit(move || {
-            event!(warn, "more_leases_lost", count, locks = ?abbreviate_all(&locks), %reason, "more leases were lost");
-        }),
-        Incident::Unconfirmed => emit(move || {
-            event!(
-                warn,
-                "more_releases_unconfirmed",
-                count,
-                locks = ?abbreviate_all(&locks),
-                "more releases were not confirmed"
-            );
-        }),
+        Incident::Lost(reason) => {
+            event!(warn, "more_leases_lost", count, locks = ?abbreviate_all(&locks), %reason, "more leases were lost")
+        }
+        Incident::Unconfirmed => event!(
+            warn,
+            "more_releases_unconfirmed",
+            count,
+            locks = ?abbreviate_all(&locks),
+            "more releases were not confirmed"
+        ),
     }
 }
 

@@ -10,7 +10,7 @@ use crate::backend::Claim;
 use crate::engine::LockerCore;
 use crate::engine::watchdog::watch::MAX_WAITERS;
 use crate::table::{LeaseRef, LongWait, WaitCause};
-use crate::telemetry::events::{emit, event, lease_event};
+use crate::telemetry::events::{event, lease_event};
 use crate::telemetry::metrics::measurement::{Measurement, Problem};
 use crate::telemetry::metrics::record;
 use crate::telemetry::wants_info;
@@ -32,15 +32,13 @@ impl LockerCore {
 
 /// Reports that a guard in this process has kept other local callers waiting for a long time.
 fn report_own_guards(held: LeaseRef, waited: Duration) {
-    emit(move || {
-        lease_event!(
-            warn,
-            "waiting_for_own_lock",
-            held,
-            ?waited,
-            "possible deadlock: waiting for a lock that this process holds itself"
-        );
-    });
+    lease_event!(
+        warn,
+        "waiting_for_own_lock",
+        held,
+        ?waited,
+        "possible deadlock: waiting for a lock that this process holds itself"
+    );
 }
 
 /// Reports who holds the lock, unless the waiter has acquired it by now.
@@ -56,18 +54,16 @@ async fn report_holder(core: Arc<LockerCore>, claim: Arc<Claim>, waited: Duratio
     if holder.value == claim.value.as_bytes() {
         return;
     }
-    emit(move || {
-        event!(
-            info,
-            "still_waiting",
-            lock = %claim.key.name(),
-            owner = %claim.owner(),
-            holder = %holder.describe(),
-            queued,
-            ?waited,
-            "still waiting for the lock"
-        );
-    });
+    event!(
+        info,
+        "still_waiting",
+        lock = %claim.key.name(),
+        owner = %claim.owner(),
+        holder = %holder.describe(),
+        queued,
+        ?waited,
+        "still waiting for the lock"
+    );
 }
 
 /// Reports the key's holder if the key still has no TTL.
@@ -76,17 +72,15 @@ async fn report_missing_ttl(core: Arc<LockerCore>, claim: Arc<Claim>, waited: Du
     let Some(holder) = holders.into_iter().find(|holder| holder.ttl.is_none()) else {
         return;
     };
-    emit(move || {
-        event!(
-            warn,
-            "waiting_without_ttl",
-            lock = %claim.key.name(),
-            owner = %claim.owner(),
-            holder = %holder.describe(),
-            ?waited,
-            "waiting for a key that has no ttl and may never be released"
-        );
-    });
+    event!(
+        warn,
+        "waiting_without_ttl",
+        lock = %claim.key.name(),
+        owner = %claim.owner(),
+        holder = %holder.describe(),
+        ?waited,
+        "waiting for a key that has no ttl and may never be released"
+    );
 }
 
 /// Returns the key's holders and the number of waiters. The result is empty if the store does not

@@ -23,7 +23,7 @@ use crate::error::{Error, Lost};
 use crate::guard::{LockGuard, convert_replies};
 use crate::lease::Lease;
 use crate::lock::{Acquisition, Lock};
-use crate::telemetry::events::{Span, emit, event};
+use crate::telemetry::events::{Span, event};
 use crate::telemetry::throttle::Throttle;
 use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
@@ -285,16 +285,14 @@ impl Lock {
         if !matches!(error, Error::Closed { .. }) {
             let (name, owner) = self.names();
             let cause = cause_of(&error);
-            emit(move || {
-                event!(
-                    warn,
-                    "campaign_failed",
-                    lock = %name,
-                    %owner,
-                    %cause,
-                    "a campaign ended with an error"
-                );
-            });
+            event!(
+                warn,
+                "campaign_failed",
+                lock = %name,
+                %owner,
+                %cause,
+                "a campaign ended with an error"
+            );
         }
         status.replace(Status::Ended(error));
     }
@@ -302,17 +300,15 @@ impl Lock {
     fn report_refusal(&self, error: &Error) {
         let (name, owner) = self.names();
         let cause = cause_of(error);
-        emit(move || {
-            event!(
-                warn,
-                "campaign_refused",
-                lock = %name,
-                %owner,
-                %cause,
-                "redis refuses a campaign; it retries, but if elected() returns this error, it \
-                 pauses until the next call"
-            );
-        });
+        event!(
+            warn,
+            "campaign_refused",
+            lock = %name,
+            %owner,
+            %cause,
+            "redis refuses a campaign; it retries, but if elected() returns this error, it \
+             pauses until the next call"
+        );
     }
 }
 

@@ -25,7 +25,7 @@ use crate::backend::MAX_LISTED_WAITERS;
 use crate::engine::CoreHandle;
 use crate::error::Error;
 use crate::guard::LockGuard;
-use crate::telemetry::events::{emit, event};
+use crate::telemetry::events::event;
 use crate::telemetry::throttle::Throttle;
 use crate::types::holder::{Holder, Holders};
 use crate::types::key::Key;
@@ -996,13 +996,11 @@ fn warn_about_key_collision(name: &Arc<str>, other: &str) {
     }
     let lock = Arc::clone(name);
     let other = Abbreviated::name(other).to_string();
-    emit(move || {
-        event!(
-            warn,
-            "key_collision",
-            %lock,
-            other,
-            "a lock's name collides with a companion key of another lock: rename one of them"
-        );
-    });
+    event!(
+        warn,
+        "key_collision",
+        %lock,
+        other,
+        "a lock's name collides with a companion key of another lock: rename one of them"
+    );
 }

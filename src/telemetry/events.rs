@@ -37,6 +37,8 @@ const MAX_QUEUED: usize = 1024;
 /// Emits a `tracing` event with the given level and name. Users match on event names, so they must
 /// never change. Every event is listed in `docs/observing.md`.
 ///
+/// The fields are moved into a closure and evaluated by [`emit`], so they must not borrow.
+///
 /// Subscribers print a `%` field as it is, so this macro escapes its control characters. Strings
 /// and `?` fields are escaped by the subscriber's own formatting. The `lock` and `owner` fields are
 /// also abbreviated.
@@ -69,14 +71,16 @@ macro_rules! event {
         $crate::telemetry::events::event! { @escape $level $name [$($done)* $next] $($rest)* }
     };
     (@escape $level:ident $name:literal [$($event:tt)+]) => {
-        tracing::$level!(
-            name: $name,
-            target: $crate::telemetry::events::TARGET,
-            parent: $crate::telemetry::events::event_parent(),
-            // Repeat the name as a field, because common subscribers do not print it.
-            event = $name,
-            $($event)+
-        )
+        $crate::telemetry::events::emit_at(stringify!($level), move || {
+            tracing::$level!(
+                name: $name,
+                target: $crate::telemetry::events::TARGET,
+                parent: $crate::telemetry::events::event_parent(),
+                // Repeat the name as a field, because common subscribers do not print it.
+                event = $name,
+                $($event)+
+            )
+        })
     };
 }
 pub(crate) use event;
@@ -113,15 +117,14 @@ pub(crate) fn forward() {
 }
 
 /// Emits an event, either directly or on the forwarding thread. The closure may be dropped without
-/// running, so it must do nothing but call [`event!`] or query the logger.
+/// running, so it must do nothing but call the subscriber or the logger.
 pub(crate) fn emit(event: impl FnOnce() + Send + 'static) {
     run_or_forward(&FORWARDER, event);
 }
 
-/// Like [`emit`], but for DEBUG events. This avoids starting the forwarding thread when that level
-/// is disabled.
-pub(crate) fn emit_debug(event: impl FnOnce() + Send + 'static) {
-    if is_debug() {
+/// Like [`emit`], but does not start the forwarding thread for a DEBUG event if that level is disabled.
+pub(crate) fn emit_at(level: &str, event: impl FnOnce() + Send + 'static) {
+    if level != "debug" || is_debug() {
         emit(event);
     }
 }

@@ -259,7 +259,7 @@ fn files_stay_short() {
 /// `src/telemetry/events.rs`.
 #[test]
 fn tracing_and_metrics_are_only_called_through_telemetry() {
-    let mut events = 0;
+    let mut spans = 0;
     for file in all_files() {
         let text = read(&file);
         let is_of_metrics = file.starts_with("telemetry/metrics/");
@@ -271,27 +271,19 @@ fn tracing_and_metrics_are_only_called_through_telemetry() {
         if file.starts_with("telemetry/") && !is_of_metrics {
             continue;
         }
-        let calls = text.match_indices("tracing::");
-        for (at, _) in calls.chain(text.match_indices("event!(")) {
-            let before = text[..at].trim_end_matches("lease_");
-            if before.split_whitespace().next_back() == Some("use") {
+        for (at, _) in text.match_indices("tracing::") {
+            if text[..at].ends_with("use ") {
                 continue;
             }
             // Ignore whitespace and the braces around a closure's body, because both depend on
             // formatting.
-            let before: String = before.split_whitespace().collect();
-            let before = before.trim_end_matches('{');
-            let is_emitted = before.strip_suffix("||").is_some_and(|before| {
-                let call = before.trim_end_matches("move");
-                let mut names = ["emit(", "emit_debug(", "Span::open("].into_iter();
-                names.any(|name| call.ends_with(name))
-            });
+            let before: String = text[..at].split_whitespace().collect();
             assert!(
-                is_emitted,
-                "{file} must only call tracing inside emit, emit_debug or Span::open"
+                before.trim_end_matches('{').ends_with("Span::open(||"),
+                "{file} must only call tracing through event! or inside Span::open"
             );
-            events += 1;
+            spans += 1;
         }
     }
-    assert!(events > 5, "expected to find more than 5 events in src");
+    assert!(spans > 0, "expected to find a span in src");
 }

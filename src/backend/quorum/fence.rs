@@ -34,7 +34,7 @@ use crate::backend::server_health::Access;
 use crate::backend::timeout::pause_aware_timeout;
 use crate::backend::{Attempt, Claim, Fences};
 use crate::error::Fault;
-use crate::telemetry::events::{emit_debug, event};
+use crate::telemetry::events::event;
 
 impl Quorum {
     /// Combines the votes of a majority into one grant with a single fencing token. `new_voters`
@@ -142,14 +142,12 @@ async fn raise_on(
 }
 
 fn report_write_back(claim: Arc<Claim>, fence: u64) {
-    emit_debug(move || {
-        event!(
-            debug,
-            "quorum_fence_raised",
-            lock = %claim.key.name(),
-            owner = %claim.owner(),
-            fence,
-            "the servers granted different fencing tokens; writing back the largest"
-        );
-    });
+    event!(
+        debug,
+        "quorum_fence_raised",
+        lock = %claim.key.name(),
+        owner = %claim.owner(),
+        fence,
+        "the servers granted different fencing tokens; writing back the largest"
+    );
 }

@@ -26,7 +26,7 @@ use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::member::Restoration;
 use crate::backend::quorum::server::QuorumServer;
 use crate::backend::server_health::Access;
-use crate::telemetry::events::{emit_debug, event};
+use crate::telemetry::events::event;
 use crate::util::backoff::Backoff;
 
 /// The delay between a grant and the first repair attempt, and before the first retry. The server
@@ -128,15 +128,13 @@ async fn restore_key(server: Arc<QuorumServer>, claim: Arc<Claim>, timeout: Dura
 }
 
 fn report_restored(claim: Arc<Claim>, fence: u64, server: Arc<str>) {
-    emit_debug(move || {
-        event!(
-            debug,
-            "quorum_key_repaired",
-            lock = %claim.key.name(),
-            owner = %claim.owner(),
-            fence,
-            %server,
-            "restored a missing key on a quorum server"
-        );
-    });
+    event!(
+        debug,
+        "quorum_key_repaired",
+        lock = %claim.key.name(),
+        owner = %claim.owner(),
+        fence,
+        %server,
+        "restored a missing key on a quorum server"
+    );
 }

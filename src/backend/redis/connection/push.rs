@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::replicas::ReplicaWait;
 use crate::backend::{Fences, Grant, PushListener};
-use crate::telemetry::events::{emit, event};
+use crate::telemetry::events::event;
 use crate::telemetry::throttle::Throttle;
 use crate::util::clock::Moment;
 
@@ -149,9 +149,7 @@ impl PushWarnings {
         if self.0.allows(missing) {
             let server = Arc::clone(server);
             let effect = missing.effect();
-            emit(move || {
-                event!(warn, "no_pushes", %server, cause, effect, "no pushes from redis");
-            });
+            event!(warn, "no_pushes", %server, cause, effect, "no pushes from redis");
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::backend::redis::connection::Connection;
 use crate::backend::redis::errors::class::{fault_of, server_error};
 use crate::backend::redis::errors::server_error::{ServerError, without_arguments};
 use crate::error::{Fault, RefusalReason};
-use crate::telemetry::events::{emit, event};
+use crate::telemetry::events::event;
 use crate::telemetry::throttle::Throttle;
 
 /// Sends the credentials, if there are any.
@@ -67,14 +67,12 @@ pub(crate) fn explain_missing_colon(reason: RefusalReason, url: &ConnectionInfo)
 }
 
 fn report_no_users(server: Arc<str>) {
-    emit(move || {
-        event!(
-            warn,
-            "url_user_ignored",
-            %server,
-            "redis before version 6 has no users: the user in the url has no effect"
-        );
-    });
+    event!(
+        warn,
+        "url_user_ignored",
+        %server,
+        "redis before version 6 has no users: the user in the url has no effect"
+    );
 }
 
 /// Strips the credentials from an `AUTH` error, in case the server echoed them.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::error::Fault;
-use crate::telemetry::events::{emit, event};
+use crate::telemetry::events::event;
 use crate::util::backoff::Backoff;
 
 const FIRST_RECONNECT_PAUSE: Duration = Duration::from_millis(10);
@@ -90,17 +90,15 @@ impl DisconnectCounter {
 /// Warns that [`DISCONNECTS_TO_WARN`] connections were lost within `time`. `fault` is what broke
 /// the last one.
 pub(super) fn report_disconnects(time: Duration, fault: Fault) {
-    emit(move || {
-        event!(
-            warn,
-            "connections_dropped",
-            server = %fault.server,
-            lost = DISCONNECTS_TO_WARN,
-            within = ?time,
-            cause = %fault.cause,
-            "redis keeps dropping connections; reconnecting with backoff"
-        );
-    });
+    event!(
+        warn,
+        "connections_dropped",
+        server = %fault.server,
+        lost = DISCONNECTS_TO_WARN,
+        within = ?time,
+        cause = %fault.cause,
+        "redis keeps dropping connections; reconnecting with backoff"
+    );
 }
 
 #[cfg(test)]

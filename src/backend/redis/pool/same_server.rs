@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::facts::info::Role;
 use crate::backend::redis::pool::{CheckPause, Connections};
-use crate::telemetry::events::{emit, event};
+use crate::telemetry::events::event;
 
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(10 * 60);
@@ -125,16 +125,14 @@ impl Connections {
 }
 
 fn report_different_masters(server: Arc<str>) {
-    emit(move || {
-        event!(
-            warn,
-            "different_masters",
-            %server,
-            "two connections to one address seem to reach different masters: this is expected \
-             once after a failover or a switch of the address, but otherwise a lock can have two \
-             holders"
-        );
-    });
+    event!(
+        warn,
+        "different_masters",
+        %server,
+        "two connections to one address seem to reach different masters: this is expected \
+         once after a failover or a switch of the address, but otherwise a lock can have two \
+         holders"
+    );
 }
 
 /// Returns `true` if publishing to the connection's channel shows which server it goes to. That

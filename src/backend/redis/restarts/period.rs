@@ -3,22 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::telemetry::events::{emit, event};
+use crate::telemetry::events::event;
 use crate::types::options::margin;
 
 /// Redis computes its uptime from two timestamps in whole seconds, so it can be this much too high.
 pub(super) const UPTIME_RESOLUTION: Duration = Duration::from_secs(1);
 
 pub(super) fn report_grace(server: Arc<str>, remaining: Duration) {
-    emit(move || {
-        event!(
-            info,
-            "restart_grace",
-            %server,
-            ?remaining,
-            "redis has just started and grants no locks yet"
-        );
-    });
+    event!(
+        info,
+        "restart_grace",
+        %server,
+        ?remaining,
+        "redis has just started and grants no locks yet"
+    );
 }
 
 /// Returns the remaining grace period for a server that has been up for `uptime` seconds. The

@@ -59,7 +59,7 @@ use crate::backend::redis::sentinel::client::{
 use crate::backend::server_health::{Report, ServerHealth};
 use crate::backend::{BackendFuture, PushListener};
 use crate::error::Fault;
-use crate::telemetry::events::{emit, event};
+use crate::telemetry::events::event;
 
 pub(crate) use crate::backend::redis::sentinel::urls::Deployment;
 
@@ -196,21 +196,17 @@ impl Sentinels {
 }
 
 fn report_switch(from: Arc<str>, to: Arc<str>) {
-    emit(move || {
-        event!(info, "master_changed", %from, %to, "the sentinels name another master");
-    });
+    event!(info, "master_changed", %from, %to, "the sentinels name another master");
 }
 
 fn report_stale_master(server: Arc<str>, named: Arc<str>) {
-    emit(move || {
-        event!(
-            warn,
-            "stale_master_named",
-            %server,
-            %named,
-            "sentinels name a master of an earlier epoch, which is not used"
-        );
-    });
+    event!(
+        warn,
+        "stale_master_named",
+        %server,
+        %named,
+        "sentinels name a master of an earlier epoch, which is not used"
+    );
 }
 
 /// An endpoint that always resolves to the current master.

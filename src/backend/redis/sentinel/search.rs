@@ -20,7 +20,7 @@ use crate::backend::redis::sentinel::Sentinels;
 use crate::backend::redis::sentinel::choice::Event;
 use crate::backend::redis::sentinel::client::{QueryError, is_refusal};
 use crate::backend::redis::sentinel::peer::{Candidate, Peer, Status};
-use crate::telemetry::events::{emit, event};
+use crate::telemetry::events::event;
 use crate::util::backoff::{Backoff, jittered};
 
 /// The limits for the pause between two connections.
@@ -109,15 +109,13 @@ fn is_unsupported(error: &QueryError) -> bool {
 }
 
 fn report_refusal(server: Arc<str>, cause: QueryError) {
-    emit(move || {
-        event!(
-            warn,
-            "sentinel_search_refused",
-            %server,
-            %cause,
-            "cannot search the address for other sentinels, so a failover may be noticed late"
-        );
-    });
+    event!(
+        warn,
+        "sentinel_search_refused",
+        %server,
+        %cause,
+        "cannot search the address for other sentinels, so a failover may be noticed late"
+    );
 }
 
 /// Decides when to connect again. The address may never lead to the missing sentinels, so we back

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use crate::backend::redis::connection::facts::info::ServerInfo;
 use crate::backend::redis::connection::facts::server_time::ClockError;
-use crate::telemetry::events::{emit, event};
+use crate::telemetry::events::event;
 use crate::telemetry::throttle::Throttle;
 
 /// The warnings about one address.
@@ -52,41 +52,35 @@ impl RiskWarnings {
 }
 
 fn report_eviction(server: Arc<str>, policy: String) {
-    emit(move || {
-        event!(
-            warn,
-            "eviction_possible",
-            %server,
-            policy,
-            "redis may evict locks that are held when its memory is full: if it is also a cache, \
-             give the locks their own server; otherwise, set its maxmemory-policy to noeviction"
-        );
-    });
+    event!(
+        warn,
+        "eviction_possible",
+        %server,
+        policy,
+        "redis may evict locks that are held when its memory is full: if it is also a cache, \
+         give the locks their own server; otherwise, set its maxmemory-policy to noeviction"
+    );
 }
 
 fn report_clock(server: Arc<str>, ClockError { direction, by }: ClockError) {
-    emit(move || {
-        event!(
-            warn,
-            "clocks_differ",
-            %server,
-            clock = direction,
-            ?by,
-            "the clocks of this machine and redis differ by more than a minute: synchronize them, \
-             or fencing tokens may be issued out of order"
-        );
-    });
+    event!(
+        warn,
+        "clocks_differ",
+        %server,
+        clock = direction,
+        ?by,
+        "the clocks of this machine and redis differ by more than a minute: synchronize them, \
+         or fencing tokens may be issued out of order"
+    );
 }
 
 fn report_unchecked(server: Arc<str>, cause: String) {
-    emit(move || {
-        event!(
-            warn,
-            "cannot_check_server",
-            %server,
-            cause,
-            "redis refuses INFO, so a lock could get two holders from an eviction policy, a distant \
-             replica or a restart that this process has missed: add +info to the user's ACL rule"
-        );
-    });
+    event!(
+        warn,
+        "cannot_check_server",
+        %server,
+        cause,
+        "redis refuses INFO, so a lock could get two holders from an eviction policy, a distant \
+         replica or a restart that this process has missed: add +info to the user's ACL rule"
+    );
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::backend::redis::connection::Connection;
-use crate::telemetry::events::{emit, event};
+use crate::telemetry::events::event;
 use crate::telemetry::metrics::measurement::{Measurement, MissingReplicas};
 use crate::telemetry::metrics::record;
 use crate::telemetry::throttle::Throttle;
@@ -81,17 +81,15 @@ impl Reports {
             return;
         };
         let server = Arc::clone(connection.server());
-        emit(move || {
-            event!(
-                warn,
-                "no_replica",
-                %server,
-                replicas = label.as_str(),
-                ?missing_for,
-                "locks are granted although no replica confirms them, so a failover could give a \
-                 lock two holders: repair the replicas, unless they were removed on purpose"
-            );
-        });
+        event!(
+            warn,
+            "no_replica",
+            %server,
+            replicas = label.as_str(),
+            ?missing_for,
+            "locks are granted although no replica confirms them, so a failover could give a \
+             lock two holders: repair the replicas, unless they were removed on purpose"
+        );
     }
 
     /// Reports the end of a gap, if the gap has been logged.
@@ -100,16 +98,14 @@ impl Reports {
             return;
         };
         let (server, missing_for) = (Arc::clone(connection.server()), since.elapsed());
-        emit(move || {
-            event!(
-                info,
-                "no_replica_ended",
-                %server,
-                replicas,
-                ?missing_for,
-                "a replica confirms locks again, or none is expected any more"
-            );
-        });
+        event!(
+            info,
+            "no_replica_ended",
+            %server,
+            replicas,
+            ?missing_for,
+            "a replica confirms locks again, or none is expected any more"
+        );
     }
 
     /// Reports that the master has replicas, but that we cannot wait for them.
@@ -118,16 +114,14 @@ impl Reports {
             return;
         }
         let (server, cause) = (Arc::clone(connection.server()), cause.to_string());
-        emit(move || {
-            event!(
-                warn,
-                "cannot_wait_for_replicas",
-                %server,
-                cause,
-                "redis has replicas, but locks cannot wait for them, so a failover could give a \
-                 lock two holders: fix the cause, or accept that by setting wait_for_replicas to 0"
-            );
-        });
+        event!(
+            warn,
+            "cannot_wait_for_replicas",
+            %server,
+            cause,
+            "redis has replicas, but locks cannot wait for them, so a failover could give a \
+             lock two holders: fix the cause, or accept that by setting wait_for_replicas to 0"
+        );
     }
 }
 
