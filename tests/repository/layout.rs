@@ -39,6 +39,7 @@ const LAYERS: &[&str] = &[
 ];
 /// Comments, blank lines and a unit test module at the end of the file are not counted.
 const MAX_LINES_OF_CODE: usize = 450;
+const MAX_FILES_PER_FOLDER: usize = 20;
 
 fn source() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
@@ -251,6 +252,20 @@ fn files_stay_short() {
         assert!(
             count <= MAX_LINES_OF_CODE,
             "{file} has {count} lines of code, and the limit is {MAX_LINES_OF_CODE}"
+        );
+    }
+}
+
+#[test]
+fn folders_stay_small() {
+    let found = all_files();
+    for file in &found {
+        let folder = Path::new(file).parent();
+        let is_beside = |other: &&String| Path::new(other).parent() == folder;
+        let count = found.iter().filter(is_beside).count();
+        assert!(
+            count <= MAX_FILES_PER_FOLDER,
+            "the folder of {file} has {count} files, and the limit is {MAX_FILES_PER_FOLDER}"
         );
     }
 }
