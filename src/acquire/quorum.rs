@@ -26,8 +26,8 @@ impl Contender<'_> {
             && self.core.table.was_contended(self.state())
     }
 
-    /// Repeats an attempt that a quorum [left undecided](crate::backend::Yielded::is_undecided), even if the caller's
-    /// time is up. A majority has just replied, so if this fails, that refusal stands.
+    /// Repeats an attempt that a quorum [left undecided](crate::backend::Yielded::is_undecided), even
+    /// if the caller's time is up. A majority has just replied, so if this fails, that refusal stands.
     pub(super) async fn attempt_once_more(
         &mut self,
         voting: &dyn Voting,

@@ -2,7 +2,7 @@
 -- Takes the lock away from all of its holders, and grants it to the next waiters.
 -- KEYS[5] the weights of a shared lock or, in a quorum, the value of the claim that wrote the
 -- counter
--- ARGV[1] 'quorum' if this server is part of a quorum
+-- ARGV[1] 'quorum' if this server is part of a quorum, otherwise empty
 -- Returns 1 if the lock had any holders, otherwise 0.
 local _, found = holds('', 0)
 -- A server that is out of memory only checks a script's first write. This one is an HDEL, which

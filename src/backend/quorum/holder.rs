@@ -97,7 +97,7 @@ impl Quorum {
         Ok(survey.verdict)
     }
 
-    /// Like [`query_holders`](Self::query_holders), but also asks to be notified when the key
+    /// Returns the holder that a majority agrees on, and asks to be notified when the key
     /// changes. The servers that replied form a majority, so the next holder must write to at least
     /// one of them.
     pub(super) async fn watch_mutex(

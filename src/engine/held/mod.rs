@@ -54,6 +54,8 @@ impl OwnedLock {
     }
 
     /// Returns the lease and the claim of the first or only key.
+    ///
+    /// Panics if the leases have been taken out, or if a group has no key yet.
     pub(crate) fn first(&self) -> &LeaseRef {
         &self.leases[0]
     }

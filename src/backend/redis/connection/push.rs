@@ -34,8 +34,8 @@ impl AsyncPushSender for PushReceiver {
                 .set_broken("the connection was closed by the remote end"),
             PushKind::Invalidate => self.on_invalidation(push.data.first()),
             // We never unsubscribe ourselves. The server does it when the channel's slot moves to
-            // another node. redis-rs only expects that of `SUnsubscribe`, and would take either of
-            // the others for a reply.
+            // another node. redis-rs takes an `Unsubscribe` or `PUnsubscribe` that we did not ask
+            // for as a reply, and after any of the three we need a new subscription.
             PushKind::Unsubscribe | PushKind::PUnsubscribe | PushKind::SUnsubscribe => {
                 let why = "the reply was lost because the server gave up cluster slots, for \
                            example in a failover";
