@@ -322,7 +322,9 @@ async fn a_renewal_that_runs_after_the_release_does_not_extend_the_minimum_hold(
     let server = Server::start();
     for kind in ["mutex", "reader"] {
         let proxy = Proxy::in_front_of(server.port);
-        let locker = Locker::connect(proxy.url()).await.unwrap();
+        // The locker must not give up on the connection while the proxy holds back its request.
+        let builder = Locker::builder().command_timeout(DEADLINE);
+        let locker = builder.connect(proxy.url()).await.unwrap();
         let key = unique_key();
         let lock = match kind {
             "mutex" => locker.mutex(&key),
@@ -332,6 +334,9 @@ async fn a_renewal_that_runs_after_the_release_does_not_extend_the_minimum_hold(
         let lock = lock.ttl(LONG).renew_every(often).hold_at_least(TTL);
         let taken = clock(&server);
         let guard = lock.lock().await.unwrap();
+        // For the same reason, the connection must not have been idle.
+        let before = server.calls("pexpire");
+        eventually("a renewal has run", || server.calls("pexpire") > before).await;
         // This is the watchdog's connection, which it uses for renewals.
         proxy.hold_connection(1);
         eventually("the proxy is holding back a renewal", || {
