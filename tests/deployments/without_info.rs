@@ -75,7 +75,8 @@ async fn p1_a_holder_without_channels_leaves_the_old_master_after_a_failover() {
 
 #[tokio::test]
 async fn p13_on_a_cluster_the_replica_is_awaited_and_locks_work_while_it_is_down() {
-    let Some(launch) = launch(WITH_CHANNELS) else {
+    // Before Redis 7, all of `CLUSTER` counts as dangerous.
+    let Some(launch) = launch(&format!("{WITH_CHANNELS} +cluster|slots")) else {
         return;
     };
     let mut cluster = Cluster::with(&ClusterOptions {
