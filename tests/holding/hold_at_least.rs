@@ -337,8 +337,8 @@ async fn a_renewal_that_runs_after_the_release_does_not_extend_the_minimum_hold(
         // For the same reason, the connection must not have been idle.
         let before = server.calls("pexpire");
         eventually("a renewal has run", || server.calls("pexpire") > before).await;
-        // This is the watchdog's connection, which it uses for renewals.
-        proxy.hold_connection(1);
+        // The watchdog also sends checks, which have no TTL.
+        proxy.hold_connection_at(&format!("\n{}\r", LONG.as_millis()));
         eventually("the proxy is holding back a renewal", || {
             proxy.waiting() > 0
         })
@@ -346,6 +346,7 @@ async fn a_renewal_that_runs_after_the_release_does_not_extend_the_minimum_hold(
         guard.unlock().await.unwrap();
         assert_kept(&server, &key, taken, TTL);
         let before = server.calls("pexpire");
+        // This is the watchdog's connection.
         proxy.resume_connection(1);
         eventually("the delayed renewal has run on the server", || {
             server.calls("pexpire") > before

@@ -104,6 +104,7 @@ impl Connection {
         let mut answered = self.answered.subscribe();
         let mut before = 0;
         while let Some(Some((arrived, request))) = requests.recv().await {
+            self.check_hold_trigger(&request);
             self.wait_while_held(&mut rules).await;
             if self.is_silent() {
                 continue;
@@ -231,6 +232,13 @@ impl Connection {
 
     fn is_silent(&self) -> bool {
         self.state.rules.borrow().silent.contains(&self.number)
+    }
+
+    fn check_hold_trigger(&self, request: &[u8]) {
+        self.state.rules.send_if_modified(|rules| {
+            let words = rules.hold_trigger.take_if(|words| contains(request, words));
+            words.is_some() && rules.held.insert(self.number)
+        });
     }
 
     /// Makes the connection silent from now on if this request contains the trigger.

@@ -89,6 +89,8 @@ struct Rules {
     reply_rewrite: Option<Arc<Rewrite>>,
     /// Connections whose requests are held.
     held: HashSet<usize>,
+    /// The next connection to send these bytes is held, starting with that request.
+    hold_trigger: Option<String>,
     /// The next connection to send these bytes goes silent after sending them.
     silence_trigger: Option<String>,
     /// Connections that no longer carry anything in either direction.
@@ -282,6 +284,11 @@ impl Proxy {
         self.change(|rules| {
             rules.held.insert(connection);
         });
+    }
+
+    /// Like [`Self::hold_connection`], starting with the next request that contains `words`.
+    pub fn hold_connection_at(&self, words: &str) {
+        self.change(|rules| rules.hold_trigger = Some(words.to_owned()));
     }
 
     /// Resumes forwarding the requests on a connection.
