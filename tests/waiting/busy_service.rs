@@ -10,6 +10,8 @@ use crate::common::load::{Behaviour, Calls, Limit, Load};
 use crate::common::stores::hosts;
 
 const LIMIT: Duration = Duration::from_secs(2);
+/// The test lasts until a process has had this many turns.
+const TURNS: u32 = 10;
 
 /// Runs a service beside four workers that each hold the lock for `work`.
 async fn assert_service_gets_turns(
@@ -17,6 +19,7 @@ async fn assert_service_gets_turns(
     lock: fn(&Locker) -> Lock,
     limit: Limit,
     work: Duration,
+    turns: u32,
 ) {
     let builder = || Locker::builder().command_timeout(DEADLINE);
     let new_process = async || lock(&builder().connect(url).await.unwrap());
@@ -28,14 +31,14 @@ async fn assert_service_gets_turns(
     load.start(new_process().await, Behaviour { calls, limit, work });
     // The backlog takes this long to build up.
     sleep(LIMIT * 3 / 2).await;
-    let counts = load.measure(10).await;
+    let counts = load.measure(turns).await;
     let service = &counts[4];
     assert!(
         service.gave_up > 0,
         "the service should be overloaded: {counts:?}"
     );
     assert!(
-        service.turns >= 4,
+        service.turns >= turns * 2 / 5,
         "P11: the service must get its turns: {counts:?}"
     );
 }
@@ -45,7 +48,14 @@ const WORK: Duration = Duration::from_millis(60);
 #[tokio::test]
 async fn p11_a_busy_service_gets_its_turns_on_a_mutex() {
     let server = Server::start();
-    assert_service_gets_turns(&server.url(), |it| it.mutex("k"), Limit::Wait(LIMIT), WORK).await;
+    assert_service_gets_turns(
+        &server.url(),
+        |it| it.mutex("k"),
+        Limit::Wait(LIMIT),
+        WORK,
+        TURNS,
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -56,6 +66,7 @@ async fn p11_a_busy_service_that_cancels_its_calls_gets_its_turns_as_a_writer() 
         |it| it.writer("k"),
         Limit::Timeout(LIMIT),
         WORK,
+        TURNS,
     )
     .await;
 }
@@ -64,7 +75,15 @@ async fn p11_a_busy_service_that_cancels_its_calls_gets_its_turns_as_a_writer() 
 async fn p11_a_busy_service_gets_its_turns_on_a_quorum() {
     let servers = Servers::start(3);
     let url = format!("redis+quorum://{}", hosts(&servers.urls()));
-    assert_service_gets_turns(&url, |it| it.mutex("k"), Limit::TryLockFor(LIMIT), WORK).await;
+    // The order is best effort (P11), and one stall of a server can upset it for several turns.
+    assert_service_gets_turns(
+        &url,
+        |it| it.mutex("k"),
+        Limit::TryLockFor(LIMIT),
+        WORK,
+        3 * TURNS,
+    )
+    .await;
 }
 
 /// Each successor stays behind the other local contender. That must not cost it a round trip, or the
@@ -80,6 +99,7 @@ async fn p11_a_busy_service_gets_its_permits_over_a_slow_link() {
         |it| it.permit("k", 2),
         Limit::Wait(LIMIT),
         4 * WORK,
+        TURNS,
     )
     .await;
 }
