@@ -112,6 +112,7 @@ impl Connection {
             if request == b"*1\r\n$4\r\nPING\r\n" {
                 self.state.pings.fetch_add(1, Ordering::SeqCst);
             }
+            self.record(&request);
             self.check_silence_trigger(&request);
             let request = self.replacement_for(&request).unwrap_or(request);
             match self.error_reply_for(&request) {
@@ -251,15 +252,21 @@ impl Connection {
         });
     }
 
+    fn record(&self, request: &[u8]) {
+        if let Some(requests) = self.state.requests.get() {
+            let words = words_of(&String::from_utf8_lossy(request)).join(" ");
+            let mut requests = requests.lock().expect("the mutex should not be poisoned");
+            requests.push((self.number, words));
+        }
+    }
+
     fn error_reply_for(&self, request: &[u8]) -> Option<String> {
         let rules = self.state.rules.borrow();
         if rules.answers.is_empty() && rules.filter.is_none() {
             return None;
         }
-        // A request starts with the number of arguments, and each argument is preceded by its
-        // length.
         let request = String::from_utf8_lossy(request);
-        let words: Vec<&str> = request.split("\r\n").skip(2).step_by(2).collect();
+        let words = words_of(&request);
         let answer = rules.answers.get(*words.first()?).cloned();
         answer.or_else(|| rules.filter?(&words))
     }
@@ -275,6 +282,11 @@ impl Connection {
         let command = command_of(request)?;
         self.state.rules.borrow().replaced.get(command).cloned()
     }
+}
+
+fn words_of(request: &str) -> Vec<&str> {
+    // A request starts with the number of arguments, and each argument is preceded by its length.
+    request.split("\r\n").skip(2).step_by(2).collect()
 }
 
 fn command_of(request: &[u8]) -> Option<&str> {

@@ -13,7 +13,7 @@ use std::collections::{HashMap, HashSet};
 use std::mem;
 use std::slice;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -65,6 +65,8 @@ struct State {
     waiting: AtomicUsize,
     /// The requests that the proxy itself answered with an error.
     refused: Mutex<Vec<String>>,
+    /// The connection and the words of each request since [`Proxy::record_requests`].
+    requests: OnceLock<Mutex<Vec<(usize, String)>>>,
 }
 
 #[derive(Debug, Default)]
@@ -147,6 +149,7 @@ impl Proxy {
             pings: AtomicUsize::new(0),
             waiting: AtomicUsize::new(0),
             refused: Mutex::default(),
+            requests: OnceLock::new(),
         });
         runtime().spawn(accept(Arc::clone(&state), listener));
         Self { port, state }
@@ -336,6 +339,22 @@ impl Proxy {
             .lock()
             .expect("the mutex should not be poisoned");
         refused.iter().filter(|it| it.contains(words)).count()
+    }
+
+    /// Keeps the requests from now on, for [`Self::requests_from`].
+    pub fn record_requests(&self) {
+        self.state.requests.get_or_init(Mutex::default);
+    }
+
+    /// Returns the first request that contains `words`, and the later ones on its connection.
+    pub fn requests_from(&self, words: &str) -> Vec<String> {
+        let all = self.state.requests.get();
+        let all = all.expect("`record_requests` should have been called");
+        let all = all.lock().expect("the mutex should not be poisoned");
+        let later = all.iter().skip_while(|(_, it)| !it.contains(words));
+        let connection = later.clone().next().map(|(connection, _)| connection);
+        let later = later.filter(|(other, _)| Some(other) == connection);
+        later.map(|(_, request)| request.clone()).collect()
     }
 
     /// Drops the previous rewrite on the caller's thread, so that its panic fails the test.
