@@ -13,6 +13,12 @@ pub(crate) struct Throttle<Subject = ()> {
     passed: Mutex<Vec<(Subject, Instant)>>,
 }
 
+impl<Subject: PartialEq> Default for Throttle<Subject> {
+    fn default() -> Self {
+        Self::once()
+    }
+}
+
 impl<Subject: PartialEq> Throttle<Subject> {
     pub(crate) const fn once() -> Self {
         Self::every(Duration::MAX)

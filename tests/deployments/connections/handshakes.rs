@@ -1,7 +1,9 @@
 //! Servers and proxies that react to the first commands of a connection differently than Redis
 //! does.
 
+use std::error::Error as _;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use redlease::{Error, Locker};
 use testkit::*;
@@ -85,5 +87,83 @@ async fn the_password_is_sent_with_auth_if_a_proxy_answers_hello_with_noauth() {
         assert!(matches!(error, Error::Refused { .. }), "{error:?}");
         let has_hint = error.to_string().contains("no password was given");
         assert_eq!(has_hint, expects_hint, "{error}");
+    }
+}
+
+/// Acquires a lock, and returns `true` if no script has come over RESP2, which never subscribes.
+async fn speaks_resp3(server: &Server, locker: &Locker) -> bool {
+    let _guard = locker.mutex(unique_key()).lock().await.unwrap();
+    let clients: String = server.command(&["CLIENT", "LIST"]);
+    let mut ours = clients.lines().filter(|it| it.contains(" cmd=eval"));
+    ours.clone().count() > 0 && ours.all(|client| client.contains(" sub=1 "))
+}
+
+#[tokio::test]
+async fn p1_a_balancer_that_closes_some_connections_does_not_turn_resp3_off() {
+    let server = Server::start();
+    let dead = Proxy::in_front_of(server.port);
+    dead.refuse();
+    let (good, bad) = (server.port, dead.port());
+    // A locker opens two connections at the same time.
+    for ports in [&[bad, good][..], &[bad, bad, good, good], &[bad, bad, good]] {
+        let balancer = Proxy::in_front_of(good);
+        balancer.balance(ports.iter().copied());
+        for _ in rounds(10) {
+            let locker = Locker::builder().connect_lazily(balancer.url()).unwrap();
+            assert!(speaks_resp3(&server, &locker).await, "{ports:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn p1_once_resp3_has_worked_an_unknown_error_from_hello_is_an_outage() {
+    let server = Server::start();
+    for (command, error) in [
+        ("HELLO", "ERR no upstream"),
+        ("HELLO", HANG_UP),
+        ("INFO", HANG_UP),
+    ] {
+        let proxy = Proxy::in_front_of(server.port);
+        let locker = Locker::connect(proxy.url()).await.unwrap();
+        proxy.answer(command, error);
+        proxy.cut();
+        let lock = locker.mutex("k").outage_limit(Duration::from_secs(1));
+        let outage = lock.lock().await.unwrap_err();
+        assert!(matches!(outage, Error::Unavailable { .. }), "{outage:?}");
+        let cause = outage.source().unwrap().to_string();
+        assert!(cause.contains(error.trim_start_matches("ERR ")), "{cause}");
+        proxy.unblock_command(command);
+        drop(lock.outage_limit(DEADLINE).lock().await.unwrap());
+        assert!(speaks_resp3(&server, &locker).await);
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_only_refuses_the_credentials_in_hello_is_used_with_resp2() {
+    let server = Server::start();
+    server.add_user("ann", &["~*", "&*", "+@all"]);
+    let proxy = Proxy::in_front_of(server.port);
+    proxy.set_filter(|words| {
+        let has_login = words[0] == "HELLO" && words.contains(&"AUTH");
+        has_login.then(|| "ERR syntax error".to_owned())
+    });
+    let url = proxy.url().replace("//", "//ann:pw@");
+    hand_over(&server, &two_lockers(&url).await).await;
+}
+
+#[tokio::test]
+async fn falling_back_to_resp2_takes_at_most_three_connections() {
+    let server = Server::start();
+    for (command, error, most) in [
+        ("HELLO", "ERR unknown command 'HELLO'", 2),
+        ("HELLO", "ERR syntax error", 3),
+        // This is what twemproxy does.
+        ("HELLO", HANG_UP, 3),
+        ("SUBSCRIBE", HANG_UP, 3),
+    ] {
+        let proxy = Proxy::in_front_of(server.port);
+        proxy.answer(command, error);
+        let _locker = Locker::connect(proxy.url()).await.unwrap();
+        assert!(proxy.accepted() <= 2 * most, "{command}: {error:?}");
     }
 }

@@ -136,13 +136,8 @@ impl MissingPush {
 }
 
 /// Warns once about each kind of missing notification.
+#[derive(Default)]
 pub(crate) struct PushWarnings(Throttle<MissingPush>);
-
-impl Default for PushWarnings {
-    fn default() -> Self {
-        Self(Throttle::once())
-    }
-}
 
 impl PushWarnings {
     pub(crate) fn warn(&self, server: &Arc<str>, missing: MissingPush, cause: &'static str) {

@@ -6,7 +6,7 @@ use redis::{Cmd, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::errors::class::{fault_of, server_error};
+use crate::backend::redis::errors::class::{Resp3Refusal, fault_of, server_error};
 use crate::backend::redis::errors::server_error::{ServerError, without_arguments};
 use crate::error::{Fault, RefusalReason};
 use crate::telemetry::events::event;
@@ -50,6 +50,30 @@ pub(super) async fn log_in(
     Ok(())
 }
 
+/// Repeats the `HELLO` of redis-rs on a RESP2 connection. Returns `false` if the server refuses it or
+/// hangs up. If it succeeds, the connection speaks a protocol that redis-rs does not expect.
+pub(super) async fn say_hello(
+    connection: &Connection,
+    settings: &RedisConnectionInfo,
+    deadline: Instant,
+) -> Result<bool, Fault> {
+    let user = settings.username().unwrap_or("default");
+    let login = settings.password().map(|password| ("AUTH", user, password));
+    let hello = redis::cmd("HELLO").arg(3).arg(login).take();
+    match connection.request(&hello, deadline).await {
+        Err(fault)
+            if fault
+                .cause
+                .downcast_ref()
+                .and_then(Resp3Refusal::of)
+                .is_some() =>
+        {
+            Ok(false)
+        }
+        reply => reply.map(|_| true).map_err(without_credentials),
+    }
+}
+
 /// Explains a refused login if the URL has the form `redis://WORD@HOST`. We read that word as a user
 /// name, but `redis-cli` reads it as a password, so it must not be shown.
 pub(crate) fn explain_missing_colon(reason: RefusalReason, url: &ConnectionInfo) -> RefusalReason {
@@ -75,7 +99,7 @@ fn report_no_users(server: Arc<str>) {
     );
 }
 
-/// Strips the credentials from an `AUTH` error, in case the server echoed them.
+/// Strips the credentials from an error, in case the server echoed them.
 fn without_credentials(fault: Fault) -> Fault {
     let Some(error) = fault.cause.downcast_ref::<RedisError>() else {
         return fault;

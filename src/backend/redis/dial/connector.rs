@@ -1,21 +1,4 @@
-//! Opens connections to a server, negotiates the protocol, and authenticates.
-//!
-//! # Protocol negotiation
-//!
-//! 1. Unless the URL asks for RESP2, we first try RESP3 by sending `HELLO`.
-//! 2. If the server returns an error or closes the connection, we assume that it does not support
-//!    RESP3, unless the error is about the user or a temporary state. We then try RESP2 on a new
-//!    connection. If that also fails, the protocol was not the problem. `NOAUTH` counts as an error
-//!    about the user only if `HELLO` did not include a password, and a missing permission for
-//!    `HELLO` itself never does.
-//! 3. Servers and proxies reject `HELLO` with many different messages. If we recognize the message,
-//!    we remember the refusal for [`RESP3_RETRY_AFTER`]. Otherwise the failure may have been
-//!    temporary, so we try RESP3 once more. If that is refused too, the RESP2 connection is marked
-//!    as provisional, and the next connection tries RESP3 again.
-//! 4. With RESP2, setup only sends `PING` and the commands that the URL requires (`AUTH` and
-//!    `SELECT`), because proxies close the connection on an unknown command.
-//! 5. If the server closes the connection while we are enabling pushes, we treat that like an
-//!    unrecognized refusal. The second attempt subscribes one step at a time. See [`Publish`].
+//! Opens connections to a server, with the [protocol](super::protocol) that it supports.
 //!
 //! # Timeouts
 //!
@@ -47,25 +30,24 @@ use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::facts::look::Inspector;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
-use crate::backend::redis::connection::push::{MissingPush, PushReceiver};
+use crate::backend::redis::connection::push::PushReceiver;
 use crate::backend::redis::connection::replicas::automatic::Masters;
 use crate::backend::redis::connection::replicas::{ReplicaWait, Setting};
-use crate::backend::redis::dial::auth::{explain_missing_colon, log_in};
+use crate::backend::redis::dial::auth::explain_missing_colon;
 use crate::backend::redis::dial::endpoint::{self, Endpoint};
 use crate::backend::redis::dial::extra_attempts;
 use crate::backend::redis::dial::lookups::Lookups;
+use crate::backend::redis::dial::protocol::Protocols;
 use crate::backend::redis::dial::scheme;
 use crate::backend::redis::dial::settings::{ConnectOptions, await_provider};
 use crate::backend::redis::dial::stream::Dialler;
-use crate::backend::redis::dial::subscribe::{Publish, SubscribeOutcome, Subscriber};
+use crate::backend::redis::dial::subscribe::Subscriber;
 use crate::backend::redis::errors::class::{
-    Resp3Refusal, fault_of, is_login_refused, is_not_resp, is_permanent_connect_error,
-    is_protocol_mismatch,
+    fault_of, is_login_refused, is_not_resp, is_permanent_connect_error,
 };
 use crate::backend::redis::errors::server_error::ServerError;
 use crate::backend::{MIN_FIRST_CONNECT_TIMEOUT, PushListener};
 use crate::error::Fault;
-use crate::telemetry::throttle::Throttle;
 
 /// The capacity of the redis-rs queue of requests waiting to be written.
 ///
@@ -75,9 +57,6 @@ const MAX_QUEUED_REQUESTS: usize = Semaphore::MAX_PERMITS;
 /// Concurrent requests are coalesced into writes of up to about this many bytes.
 const MAX_WRITE_BYTES: usize = 64 * 1024;
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// How long to wait before trying RESP3 again on a server that refused it, in case the server has
-/// been upgraded.
-const RESP3_RETRY_AFTER: Duration = Duration::from_secs(60 * 60);
 
 /// The minimum time before a connection attempt is considered to be hanging.
 const MIN_HANG_TIME: Duration = Duration::from_millis(250);
@@ -102,43 +81,26 @@ pub(crate) struct Connector {
     /// An attempt that takes longer than this, not counting slow lookups, is probably hanging. This
     /// is `None` until the first successful connection.
     hang_threshold: Mutex<Option<Duration>>,
-    /// Until this time, the server is assumed not to support RESP3.
-    resp2_until: Mutex<Option<Instant>>,
-    subscriber: Subscriber,
+    pub(super) protocols: Protocols,
+    pub(super) subscriber: Subscriber,
     /// Whether the error that `fault` last converted in this outage was an answer in another protocol.
     /// A call often runs out of time during the next attempt, and its error should still name that cause.
     had_foreign_answer: AtomicBool,
-    /// Throttles the warning that the server does not support user names.
-    user_warning: Throttle,
     login_refusals: Arc<LoginRefusals>,
     inspector: Arc<Inspector>,
     pub(super) masters: Arc<Masters>,
 }
 
 /// The address, credentials and TLS settings for one connection attempt.
-struct Target {
+pub(super) struct Target {
     server: Arc<str>,
-    dialler: Dialler,
+    pub(super) dialler: Dialler,
     /// The addresses of the dialler's host.
     addresses: Vec<SocketAddr>,
     /// The time that was spent on slow DNS lookups.
     dns_delay: Duration,
     /// When the credentials were requested.
     requested_at: Instant,
-}
-
-/// The reason a RESP3 connection could not be opened.
-enum Resp3Error {
-    /// The server may not support RESP3.
-    Refused(Resp3Refusal),
-    /// The failure was unrelated to the protocol.
-    Fault(Fault),
-}
-
-impl From<Fault> for Resp3Error {
-    fn from(fault: Fault) -> Self {
-        Self::Fault(fault)
-    }
 }
 
 impl Connector {
@@ -172,9 +134,8 @@ impl Connector {
             lookups: Lookups::new(&options.resolver),
             options,
             hang_threshold: Mutex::default(),
-            resp2_until: Mutex::default(),
+            protocols: Protocols::default(),
             had_foreign_answer: AtomicBool::new(false),
-            user_warning: Throttle::once(),
             login_refusals: Arc::new(login_refusals),
         })
     }
@@ -358,124 +319,9 @@ impl Connector {
         })
     }
 
-    /// Opens a connection with the best protocol that the server supports.
-    async fn open_with_best_protocol(
-        &self,
-        target: &Target,
-        deadline: Instant,
-    ) -> Result<Connection, Fault> {
-        if target.dialler.info.redis_settings().protocol() == ProtocolVersion::RESP2 {
-            let connection = self.open_resp2(target, deadline).await?;
-            let why = "the url asks for RESP2";
-            self.subscriber.warn(MissingPush::All, why);
-            return Ok(connection);
-        }
-        if !self.may_speak_resp3() {
-            return self.open_resp2(target, deadline).await;
-        }
-        let mut refusal = match self.open_resp3(target, Publish::Pipelined, deadline).await {
-            Ok(connection) => return Ok(connection),
-            Err(Resp3Error::Refused(refusal)) => refusal,
-            Err(Resp3Error::Fault(fault)) => return Err(fault),
-        };
-        let mut fallback = self.open_resp2(target, deadline).await?;
-        if refusal == Resp3Refusal::Other {
-            // RESP2 works, but the first refusal may still have been temporary, so try `HELLO` once
-            // more.
-            fallback.is_provisional = true;
-            refusal = match self
-                .open_resp3(target, Publish::IfConfirmed, deadline)
-                .await
-            {
-                Ok(connection) => return Ok(connection),
-                Err(Resp3Error::Refused(refusal)) => refusal,
-                Err(Resp3Error::Fault(_)) => return Ok(fallback),
-            };
-        }
-        if refusal != Resp3Refusal::Other {
-            *self.resp2_until.lock() = Some(Instant::now() + RESP3_RETRY_AFTER);
-        }
-        let why = match refusal {
-            Resp3Refusal::Forbidden => {
-                "RESP3 needs the permission +hello for the default user, even if that user is off"
-            }
-            Resp3Refusal::Known | Resp3Refusal::Other => {
-                "the server does not support RESP3, or closes the connection when push messages \
-                 are enabled"
-            }
-        };
-        self.subscriber.warn(MissingPush::All, why);
-        Ok(fallback)
-    }
-
-    async fn open_resp3(
-        &self,
-        target: &Target,
-        publish: Publish,
-        deadline: Instant,
-    ) -> Result<Connection, Resp3Error> {
-        loop {
-            let settings = target.dialler.info.redis_settings().clone();
-            let has_password = settings.password().is_some();
-            let mut connection = match self.connect(target, settings, deadline).await? {
-                Ok(connection) => connection,
-                // The server ignored the password in `HELLO`. Older versions of Envoy only accept
-                // `AUTH` until the client has logged in.
-                Err(error)
-                    if has_password && ServerError::parse(&error) == ServerError::NotLoggedIn =>
-                {
-                    return Err(Resp3Error::Refused(Resp3Refusal::Known));
-                }
-                Err(error) => match Resp3Refusal::of(&error) {
-                    Some(refusal) => return Err(Resp3Error::Refused(refusal)),
-                    None => return Err(self.fault(error).into()),
-                },
-            };
-            if !self.endpoint.wants_pushes() {
-                return Ok(connection);
-            }
-            let enabling = self
-                .subscriber
-                .enable_pushes(&mut connection, publish, deadline);
-            match enabling.await {
-                // Reconnect, this time without subscribing.
-                Ok(SubscribeOutcome::Dropped) => {}
-                Ok(_) => return Ok(connection),
-                Err(fault) if is_protocol_mismatch(&fault) => {
-                    return Err(Resp3Error::Refused(Resp3Refusal::Other));
-                }
-                Err(fault) => return Err(fault.into()),
-            }
-        }
-    }
-
-    fn may_speak_resp3(&self) -> bool {
-        let until = *self.resp2_until.lock();
-        until.is_none_or(|until| until <= Instant::now())
-    }
-
-    async fn open_resp2(&self, target: &Target, deadline: Instant) -> Result<Connection, Fault> {
-        let settings = RedisConnectionInfo::default()
-            .set_protocol(ProtocolVersion::RESP2)
-            .set_skip_set_lib_name();
-        let connection = self.connect(target, settings, deadline).await?;
-        let connection = connection.map_err(|error| self.fault(error))?;
-        let wanted = target.dialler.info.redis_settings();
-        log_in(&connection, wanted, &self.user_warning, deadline).await?;
-        if wanted.db() != 0 {
-            let mut select = redis::cmd("SELECT");
-            if let Err(fault) = connection.request(select.arg(wanted.db()), deadline).await {
-                connection.refuse_sentinel(deadline).await?;
-                return Err(fault);
-            }
-        }
-        connection.ping(deadline).await?;
-        Ok(connection)
-    }
-
     /// Opens a stream with the given settings. The inner error comes from redis-rs, and may mean
     /// that we need to try a different protocol.
-    async fn connect(
+    pub(super) async fn connect(
         &self,
         target: &Target,
         settings: RedisConnectionInfo,
@@ -521,7 +367,7 @@ impl Connector {
     }
 
     /// Converts a redis-rs error during connection setup into a `Fault`.
-    fn fault(&self, mut error: RedisError) -> Fault {
+    pub(super) fn fault(&self, mut error: RedisError) -> Fault {
         let is_outage = self.is_address_proven() && is_not_resp(&error);
         self.had_foreign_answer.store(is_outage, Ordering::Relaxed);
         let is_permanent = is_permanent_connect_error(&error) && !is_outage;
