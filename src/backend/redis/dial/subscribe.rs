@@ -115,7 +115,13 @@ impl Subscriber {
             // `NOLOOP` would also hide the keys that are evicted to make room for our own commands.
             let mut track = redis::cmd("CLIENT");
             let track = track.arg(&["TRACKING", "ON", "OPTIN"]);
-            connection.request(track, deadline).await?;
+            match connection.request(track, deadline).await {
+                Err(fault) if is_rejection(&fault) => {
+                    let why = "the server refuses CLIENT TRACKING without NOLOOP";
+                    self.warn(MissingPush::Changes, why);
+                }
+                reply => _ = reply?,
+            }
         }
         connection.channel = grants.name;
         connection.is_provisional = grants.is_provisional;

@@ -60,13 +60,17 @@ const OTHER_REFUSALS: [(&str, Option<RefusalReason>); 12] = [
 ];
 
 /// The phrases that servers, proxies and hosted services use for an unsupported command.
-const MISSING_COMMAND: [&str; 11] = [
+const MISSING_COMMAND: [&str; 13] = [
     "unknown command",
     "unknown subcommand",
     "unsupported command",
     "not support",
     "not supported",
     "disabled",
+    // From Upstash.
+    "command is not available",
+    // From Redis Software.
+    "command is not allowed",
     // Kvrocks's reply to `CLUSTER`, where Redis says "cluster support disabled".
     "Cluster mode is not enabled",
     // Valkey's reply to `EVAL` if its Lua module is not loaded.

@@ -47,3 +47,20 @@ async fn p14_a_temporary_or_unknown_error_from_wait_does_not_end_the_waiting() {
         assert!(super::waits_during(&pair.master, use_every_lock(&locker)).await > 0);
     }
 }
+
+#[tokio::test]
+async fn p13_a_hosted_service_that_withdraws_info_or_wait_refuses_it_and_is_not_down() {
+    let pair = Pair::start();
+    for command in ["INFO", "WAIT"] {
+        for error in [
+            "ERR command is not allowed",
+            &format!("ERR Command is not available: '{command}'. See the documentation"),
+        ] {
+            let proxy = Proxy::in_front_of(pair.master.port);
+            let locker = Locker::connect(proxy.url()).await.unwrap();
+            proxy.answer(command, error);
+            proxy.cut();
+            use_every_lock(&locker).await;
+        }
+    }
+}

@@ -48,6 +48,10 @@ impl Connection {
         let sent = SystemTime::now();
         let reply = self.send(&redis::cmd("TIME"), deadline).await.ok()?;
         let (seconds, micros): (u64, u64) = redis::from_redis_value(reply).ok()?;
+        // Envoy 1.40 puts the whole time into the second field.
+        if micros >= 1_000_000 {
+            return None;
+        }
         let micros = seconds.checked_mul(1_000_000)?.checked_add(micros)?;
         self.set_server_time(micros);
         let there = SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(micros))?;
