@@ -8,6 +8,7 @@ pub mod jobs;
 pub mod load;
 pub mod logs;
 pub mod lua;
+pub mod overlaps;
 pub mod rules;
 pub mod settings;
 pub mod short_waits;

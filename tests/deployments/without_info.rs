@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlease::{Builder, Lock, LockGuard, Locker};
+use redlease::{Builder, Locker};
 use testkit::*;
 
+use crate::common::overlaps::{hold, overlaps, rivals};
 use crate::common::waiters::{each_kind, skip_time, within};
 
 const DAY: Duration = Duration::from_hours(24);
@@ -20,24 +21,6 @@ fn as_ann(url: String) -> String {
 fn launch(user: &str) -> Option<Launch> {
     let has_users = Server::start().has_channel_acls();
     has_users.then(|| Launch::default().configuration(user))
-}
-
-async fn hold(locks: impl IntoIterator<Item = Lock>) -> Vec<LockGuard> {
-    let lock = async |lock: Lock| lock.lock().await.unwrap();
-    join_all(locks.into_iter().map(lock)).await
-}
-
-/// Takes the locks of [`each_kind`] from their holders, and returns how many had not noticed by then.
-async fn overlaps(guards: &[LockGuard], rival: &Locker) -> usize {
-    let mut rivals = each_kind(rival);
-    rivals[1] = rival.writer("reader");
-    let overlap = async |(guard, rival): (&LockGuard, Lock)| {
-        let _second = rival.outage_limit(DEADLINE).lock().await.unwrap();
-        !guard.is_lost()
-    };
-    let all = join_all(guards.iter().zip(rivals).map(overlap));
-    let all = within(DEADLINE, "the rival gets the locks", all).await;
-    all.into_iter().filter(|is_overlap| *is_overlap).count()
 }
 
 async fn assert_a_failover_gives_no_second_holder(user: &str) {
@@ -98,6 +81,49 @@ async fn p13_on_a_cluster_the_replica_is_awaited_and_locks_work_while_it_is_down
     other.run(async |_| ()).await.unwrap();
 }
 
+/// Returns `true` if the first acquire of the locker waits for the replica, rather than probing for it.
+async fn is_awaited(locker: &Locker, link: &Proxy) -> bool {
+    let guard = locker.mutex(unique_key()).lock().await.unwrap();
+    let requests = link.requests_from(guard.key());
+    requests.iter().any(|request| request == "WAIT 1 250")
+}
+
+#[tokio::test]
+async fn p14_a_replica_that_stalls_during_the_first_probe_is_awaited_soon() {
+    let Some(launch) = launch(WITH_CHANNELS) else {
+        return;
+    };
+    let set = Replicated::with(1, launch);
+    let link = Proxy::in_front_of(set.servers[0].port);
+    link.record_requests();
+    set.servers[1].freeze();
+    let locker = Locker::connect(as_ann(link.url())).await.unwrap();
+    set.servers[1].thaw();
+    set.servers[0].until_confirming("ready");
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(is_awaited(&locker, &link).await);
+}
+
+/// Redis 8.6 and later leave a replica's acknowledgement until their next tick.
+#[tokio::test]
+#[ignore = "extended: needs a prompt machine"]
+async fn p14_every_new_locker_finds_the_replica_of_a_quiet_server_with_io_threads() {
+    let Some(launch) = launch(WITH_CHANNELS) else {
+        return;
+    };
+    let set = Replicated::with(1, launch.and(&["--io-threads", "2"]));
+    set.servers[0].until_confirming("ready");
+    let link = Proxy::in_front_of(set.servers[0].port);
+    link.record_requests();
+    let mut missed = 0;
+    for _ in 0..40 {
+        let locker = Locker::connect(as_ann(link.url())).await.unwrap();
+        missed += u32::from(!is_awaited(&locker, &link).await);
+    }
+    // Another test can stall a probe.
+    assert!(missed <= 2, "{missed} of 40 lockers missed the replica");
+}
+
 #[tokio::test]
 async fn p1_a_writable_replica_grants_nothing() {
     let Some(launch) = launch(WITH_CHANNELS) else {
@@ -114,11 +140,11 @@ async fn assert_an_empty_restart_gives_no_second_holder(
     mut server: Server,
     url: fn(&Proxy) -> String,
 ) {
-    let [holders, rivals] = [(); 2].map(|()| Proxy::in_front_of(server.port));
+    let [holders, others] = [(); 2].map(|()| Proxy::in_front_of(server.port));
     let connect = async |builder: Builder, url| builder.ttl(DAY).connect(url).await.unwrap();
     let holder = connect(Locker::builder(), url(&holders)).await;
     let guards = hold(each_kind(&holder)).await;
-    let rival = connect(Locker::builder(), bare(url(&rivals))).await;
+    let rival = connect(Locker::builder(), bare(url(&others))).await;
 
     // The rival is idle, so it only sees its connections close. The holder is a little slower.
     holders.hold();
@@ -127,7 +153,10 @@ async fn assert_an_empty_restart_gives_no_second_holder(
         tokio::time::sleep(Duration::from_millis(300)).await;
         holders.pass();
     };
-    assert_eq!(tokio::join!(overlaps(&guards, &rival), reconnect).0, 0);
+    assert_eq!(
+        tokio::join!(overlaps(&guards, rivals(&rival)), reconnect).0,
+        0
+    );
 }
 
 #[tokio::test]

@@ -2,43 +2,16 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use redlease::{Builder, Lock, LockGuard, Locker};
+use redlease::{Builder, Locker};
 use testkit::*;
 
-use crate::common::waiters::{each_kind, within};
+use crate::common::overlaps::{hold, overlaps, rivals};
+use crate::common::waiters::each_kind;
 use crate::restart_grace::{DAY, through};
 
 /// With this TTL, nothing but the closed connection tells a holder of the restart.
 fn builder() -> Builder {
     Locker::builder().ttl(DAY).outage_limit(2 * DEADLINE)
-}
-
-/// One lock of each kind that conflicts with the same one of [`each_kind`].
-fn rivals(locker: &Locker) -> [Lock; 5] {
-    let mut rivals = each_kind(locker);
-    rivals[1] = locker.writer("reader");
-    rivals
-}
-
-async fn hold(locks: impl IntoIterator<Item = Lock>) -> Vec<LockGuard> {
-    join_all(
-        locks
-            .into_iter()
-            .map(async |lock| lock.lock().await.unwrap()),
-    )
-    .await
-}
-
-/// Acquires the rivals, and returns how many of the guards were still valid at that point.
-async fn overlaps(guards: &[LockGuard], rivals: impl IntoIterator<Item = Lock>) -> usize {
-    let overlap = async |(guard, rival): (&LockGuard, Lock)| {
-        let _second = rival.lock().await.unwrap();
-        !guard.is_lost()
-    };
-    let all = join_all(guards.iter().zip(rivals).map(overlap));
-    let all = within(2 * DEADLINE, "the rivals get the locks", all).await;
-    all.into_iter().filter(|is_overlap| *is_overlap).count()
 }
 
 /// Runs a scenario with a rival that has the default grace period, and one that has none.

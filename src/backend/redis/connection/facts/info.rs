@@ -29,7 +29,11 @@ pub(crate) struct ServerInfo {
     pub(crate) eviction: Option<String>,
     pub(crate) role: Option<Role>,
     pub(crate) is_writable_replica: bool,
+    /// Whether `INFO` tells us about the replicas. If not, they have to be probed.
+    pub(crate) counts_replicas: bool,
     pub(crate) replicas: Replicas,
+    /// Whether a replica is online but has no port, so that it cannot be promoted as far as we know.
+    pub(crate) has_portless_replica: bool,
     /// Whether the server has sent its data to a replica or a backup, or has been a replica itself.
     pub(crate) has_replicated: bool,
     /// Whether an idle server leaves a replica's acknowledgement until its next tick, as Redis 8.6 and later
@@ -94,15 +98,7 @@ impl Replicas {
 
     fn parse(info: &InfoDict) -> Self {
         let number = |field: &str| info.get::<u64>(field);
-        let has = |line: &str, field: &str| line.split(',').any(|other| other == field);
-        let lines = (0..).map_while(|index: u32| info.get::<String>(&format!("slave{index}")));
-        // `redis-cli --replica` and the placeholder of Redis Software have no port.
-        let listed: Vec<_> = lines.filter(|line| !has(line, "port=0")).collect();
-        let is_online = |line: &String| {
-            // A replica reports once a second, and has no offset while it is loading.
-            let is_loaded = !has(line, "offset=0") || number("master_repl_offset") == Some(0);
-            has(line, "state=online") && is_loaded && (has(line, "lag=0") || has(line, "lag=1"))
-        };
+        let listed: Vec<_> = replica_lines(info).filter(|line| has_port(line)).collect();
         let has_backlog = number("repl_backlog_active") == Some(1);
         match (has_backlog, !listed.is_empty()) {
             (false, false) => Self::None,
@@ -110,7 +106,7 @@ impl Replicas {
             (true, false) => Self::Unlisted {
                 is_abandoned: number("connected_slaves") == Some(0),
             },
-            (true, true) if listed.iter().any(is_online) => Self::Online,
+            (true, true) if listed.iter().any(|line| is_online(line, info)) => Self::Online,
             (true, true) => Self::Lagging,
         }
     }
@@ -144,10 +140,13 @@ impl ServerInfo {
             role,
             is_writable_replica: (is_replica && is_zero("slave_read_only"))
                 || text("role").as_deref() == Some(ACTIVE_REPLICA),
+            counts_replicas: is_replica || text("connected_slaves").is_some(),
             replicas: match is_replica {
                 true => Replicas::Demoted,
                 false => Replicas::parse(info),
             },
+            has_portless_replica: replica_lines(info)
+                .any(|line| !has_port(&line) && is_online(&line, info)),
             has_replicated: evidence_of_replica.into_iter().any(is_positive),
             defers_acknowledgements: is_positive("io_threads_active")
                 && text("redis_version").is_some_and(|version| threads_defer(&version)),
@@ -167,10 +166,27 @@ impl ServerInfo {
             has_other_time: false,
             is_loading: false,
             role: None,
+            counts_replicas: false,
             replicas: Replicas::None,
             ..self.clone()
         }
     }
+}
+
+fn replica_lines(info: &InfoDict) -> impl Iterator<Item = String> {
+    (0..).map_while(|index: u32| info.get(&format!("slave{index}")))
+}
+
+/// Returns `false` for `redis-cli --replica`, a backup, and the placeholder of Redis Software.
+fn has_port(replica: &str) -> bool {
+    !replica.contains(",port=0,")
+}
+
+fn is_online(replica: &str, info: &InfoDict) -> bool {
+    let has = |field: &str| replica.split(',').any(|other| other == field);
+    // A replica reports once a second, and has no offset while it is loading.
+    let is_loaded = !has("offset=0") || info.get("master_repl_offset") == Some(0);
+    has("state=online") && is_loaded && (has("lag=0") || has("lag=1"))
 }
 
 /// Returns `true` if this version of Redis serves its replicas from its I/O threads. Valkey reports 7.2.

@@ -78,10 +78,15 @@ pub(crate) struct Looks {
 }
 
 impl Looks {
-    pub(crate) fn new(inspector: Arc<Inspector>) -> Self {
+    pub(crate) fn new(inspector: Arc<Inspector>, speaks_resp3: bool) -> Self {
+        let unknown = ServerInfo {
+            // The first look may probe for a replica before it has found this out.
+            defers_acknowledgements: speaks_resp3,
+            ..ServerInfo::default()
+        };
         Self {
             inspector,
-            newest: Mutex::default(),
+            newest: Mutex::new((Arc::new(unknown), None)),
             outcome: Mutex::default(),
         }
     }
@@ -151,7 +156,7 @@ impl Connection {
         let (old, arrived) = self.looks.newest.lock().clone();
         let (asked, is_first) = (std::time::Instant::now(), arrived.is_none());
         let clock = is_first || old.clock_error.is_some();
-        let was_hidden = !is_first && old.role.is_none();
+        let was_hidden = !is_first && !old.counts_replicas;
         let (info, clock, replicas) = tokio::join!(
             biased;
             self.require_info(deadline),
@@ -170,7 +175,7 @@ impl Connection {
             compared => compared,
         };
         info.clock_error = compared.unwrap_or(old.clock_error);
-        let is_hidden = info.role.is_none();
+        let is_hidden = !info.counts_replicas;
         let needs_start = info.refusal.is_some() && (is_first || old.is_loading);
         let (start, late) = tokio::join!(
             biased;

@@ -33,8 +33,8 @@ use crate::telemetry::metrics::measurement::MissingReplicas;
 use crate::util::panic::catch_panic;
 use crate::util::task::spawn_boxed_on;
 
-/// How long a replica gets to show itself if the server refuses `INFO`. Without one, each look blocks the
-/// connection for this long.
+/// How long a replica gets to show itself if `INFO` does not count them. Without one, each look
+/// blocks the connection for this long.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The servers that one address, or one name of a Sentinel master, leads to over time.
@@ -163,6 +163,9 @@ impl Automatic {
             .get_or_init(|| self.masters.process(info.run_id.as_ref(), asked));
         if info.replicas == Replicas::WithoutBacklog {
             let why = "its INFO reports no replication backlog, and wait_for_replicas is not set";
+            self.masters.reports.cannot_wait(connection, why);
+        } else if info.has_portless_replica && !info.replicas.is_listed() {
+            let why = "its replica announces no port, and wait_for_replicas is not set";
             self.masters.reports.cannot_wait(connection, why);
         }
         self.update(connection, |state| state.on_look(info.replicas, asked));
@@ -334,7 +337,10 @@ impl Automatic {
             }
             Err(fault) if is_loading(&fault) => false,
             Err(fault) if is_wait_on_a_replica(&fault) => return Ok(Replicas::Demoted),
-            Err(fault) if self.masters.wait_answered.on_error(&fault) => return Ok(Replicas::None),
+            Err(fault) if self.masters.wait_answered.on_error(&fault) => {
+                self.masters.reports.cannot_wait(connection, &fault.cause);
+                return Ok(Replicas::None);
+            }
             Err(fault) => return Err(fault),
         };
         Ok(Replicas::Probed { has_answered })

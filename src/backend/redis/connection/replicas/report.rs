@@ -108,7 +108,7 @@ impl Reports {
         );
     }
 
-    /// Reports that the master has replicas, but that we cannot wait for them.
+    /// Reports that the master may have replicas, but that we cannot wait for them.
     pub(super) fn cannot_wait(&self, connection: &Connection, cause: impl ToString) {
         if !self.cannot_wait.allows(()) {
             return;
@@ -119,7 +119,7 @@ impl Reports {
             "cannot_wait_for_replicas",
             %server,
             cause,
-            "redis has replicas, but locks cannot wait for them, so a failover could give a \
+            "redis may have replicas, but locks cannot wait for them, so a failover could give a \
              lock two holders: fix the cause, or accept that by setting wait_for_replicas to 0"
         );
     }

@@ -227,9 +227,14 @@ impl State {
         // After a failover, the old master soon returns as a replica.
         let may_be_promoted = self.is_monitored && matches!(self.replicas, Replicas::Probed { .. });
         let is_likely = || self.had_replica || may_be_promoted || self.may_have_missed_failover();
+        // A stall can make a probe miss the replica, so the first no is not final.
+        let is_no = matches!(self.replicas, Replicas::Probed { has_answered } if !has_answered);
+        let is_unsure =
+            self.expects_replica() || (is_no && self.looked < self.created + VOUCHED_FOR);
         match self.mode {
-            Mode::Missing(_) if age >= STALE_LOOK => LookNeed::BeforeGrant,
-            Mode::Missing(_) if age >= VOUCHED_FOR => LookNeed::Background,
+            Mode::Confirming => LookNeed::None,
+            _ if age >= STALE_LOOK && is_unsure => LookNeed::BeforeGrant,
+            _ if age >= VOUCHED_FOR && is_unsure => LookNeed::Background,
             Mode::Absent if age >= MAX_INFO_AGE => LookNeed::Background,
             Mode::Absent if age >= LOOK_SOON && is_new && is_likely() => LookNeed::Background,
             _ => LookNeed::None,

@@ -1,0 +1,154 @@
+//! One table of servers, each of which is tested against the same rules for the default protections.
+//!
+//! The hosted services and Envoy are imitated by a proxy, from their documentation, their source or
+//! answers that their users have published.
+
+use std::time::Duration;
+
+use redlease::{Builder, Locker};
+use testkit::*;
+
+use crate::common::logs;
+
+const DAY: Duration = Duration::from_hours(24);
+const CANNOT_WAIT: &str = "cannot_wait_for_replicas";
+const PROTECTIONS_OFF: &str = "protections_off";
+
+struct Row {
+    arguments: &'static [&'static str],
+    /// What is taken away from a user who may do everything.
+    rights: &'static str,
+    query: &'static str,
+    imitate: fn(&Proxy),
+    /// The warning that is logged if locks do not wait for the replica.
+    warning: Option<&'static str>,
+}
+
+const STOCK: Row = Row {
+    arguments: &[],
+    rights: "",
+    query: "",
+    imitate: |_| (),
+    warning: None,
+};
+
+macro_rules! servers {
+    ($($name:ident: { $($field:ident: $value:expr),* $(,)? })*) => {$(
+        mod $name {
+            use super::*;
+
+            const ROW: Row = Row { $($field: $value,)* ..STOCK };
+
+            #[tokio::test]
+            async fn waits_for_its_replica_or_warns() {
+                ROW.assert_waits_or_warns().await;
+            }
+        }
+    )*};
+}
+
+servers! {
+    stock: {}
+    without_info: { rights: "-@dangerous" }
+    without_wait: { rights: "-wait", warning: Some(CANNOT_WAIT) }
+    without_info_and_wait: { rights: "-@dangerous -wait", warning: Some(CANNOT_WAIT) }
+    without_channels: { rights: "resetchannels" }
+    io_threads: { arguments: &["--io-threads", "2"] }
+    io_threads_without_info: { arguments: &["--io-threads", "2"], rights: "-@dangerous" }
+    resp2: { query: "?protocol=resp2", warning: Some(PROTECTIONS_OFF) }
+    without_hello: { imitate: Proxy::refuse_hello, warning: Some(PROTECTIONS_OFF) }
+    azure_cache: { imitate: |proxy| tell_server_section_and(proxy, "role:master") }
+    upstash: { imitate: upstash }
+    elasticache_serverless: { imitate: elasticache_serverless, warning: Some(CANNOT_WAIT) }
+    redis_software: { imitate: redis_software, warning: Some(CANNOT_WAIT) }
+    envoy: { imitate: envoy, warning: Some(CANNOT_WAIT) }
+}
+
+fn tell(proxy: &Proxy, fields: &str) {
+    proxy.replace("INFO", &["ECHO", &fields.replace(' ', "\r\n")]);
+}
+
+/// Reports the server's real `run_id` and uptime.
+fn tell_server_section_and(proxy: &Proxy, fields: &str) {
+    let script = "return redis.call('INFO', 'server') .. ARGV[1]";
+    proxy.replace("INFO", &["EVAL", script, "0", &fields.replace(' ', "\r\n")]);
+}
+
+fn upstash(proxy: &Proxy) {
+    let memory = "maxmemory:67108864 maxmemory_policy:noeviction";
+    tell(
+        proxy,
+        &format!("redis_version:8.4.0 {memory} cluster_enabled:0"),
+    );
+    proxy.answer("CLIENT", "ERR Command is not available: 'CLIENT TRACKING'");
+}
+
+fn elasticache_serverless(proxy: &Proxy) {
+    let replica = "connected_slaves:1 slave0:ip=cache,port=6380,state=online,offset=0,lag=0";
+    tell(
+        proxy,
+        &format!("run_id:0 role:master {replica} cluster_enabled:1"),
+    );
+    proxy.answer("WAIT", "ERR unknown command 'wait'");
+    proxy.answer("CLIENT", "ERR unknown subcommand 'tracking'");
+}
+
+fn redis_software(proxy: &Proxy) {
+    let replica = "connected_slaves:1 slave0:ip=0.0.0.0,port=0,state=online,offset=0,lag=0";
+    let backlog = "master_repl_offset:0 repl_backlog_active:0";
+    tell_server_section_and(proxy, &format!("role:master {replica} {backlog}"));
+    proxy.answer("ROLE", "ERR command is not allowed");
+}
+
+fn envoy(proxy: &Proxy) {
+    tell_server_section_and(proxy, "cluster_enabled:1");
+    let time = "local now = redis.call('TIME') return {now[1], now[1] .. '000000'}";
+    proxy.replace("TIME", &["EVAL", time, "0"]);
+    for command in ["WAIT", "CLIENT", "SUBSCRIBE"] {
+        proxy.answer(command, &format!("ERR unknown command '{command}'"));
+    }
+}
+
+impl Row {
+    fn launch(&self) -> Launch {
+        let user = format!("user ann on >pw ~* &* +@all {}", self.rights);
+        Launch::with(self.arguments).configuration(user)
+    }
+
+    fn address_of(&self, server: &Server) -> Proxy {
+        let address = Proxy::in_front_of(server.port);
+        (self.imitate)(&address);
+        address
+    }
+
+    async fn connect(&self, builder: Builder, address: &Proxy) -> Locker {
+        let url = format!("redis://ann:pw@{}/{}", address.server(), self.query);
+        let builder = builder.ttl(DAY).command_timeout(DEADLINE);
+        builder.connect(url).await.unwrap()
+    }
+
+    async fn assert_waits_or_warns(&self) {
+        logs::capture();
+        let set = Replicated::with(1, self.launch());
+        set.servers[0].until_confirming("ready");
+        let address = self.address_of(&set.servers[0]);
+        address.record_requests();
+        let locker = self.connect(Locker::builder(), &address).await;
+        // A busy machine can make the first probe miss the replica.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let _guard = locker.mutex("the-lock").lock().await.unwrap();
+
+        let warnings = [CANNOT_WAIT, PROTECTIONS_OFF].map(|name| {
+            let count = logs::count(&address.server(), &format!("event={name:?}"));
+            (name, count)
+        });
+        let expected = warnings.map(|(name, _)| (name, usize::from(self.warning == Some(name))));
+        assert_eq!(warnings, expected);
+        if self.warning.is_none() {
+            let requests = address.requests_from("the-lock");
+            // A probe has a timeout of 50 ms.
+            let is_awaited = requests.iter().any(|it| it == "WAIT 1 1000");
+            assert!(is_awaited, "WAIT should follow the script: {requests:?}");
+        }
+    }
+}
