@@ -1,4 +1,4 @@
-//! Defines `InGrace`, the error for a store that has restarted and must not grant locks yet (P15).
+//! Defines `InGrace`, the error for a store that may have lost locks, and must not grant locks yet (P15).
 
 use std::fmt;
 use std::time::Duration;
@@ -21,15 +21,33 @@ pub(crate) struct InGrace {
     /// Whether the user has set `restart_grace`. The default period is so short that even `connect`
     /// and `try_lock` wait for it.
     pub(crate) is_explicit: bool,
+    pub(crate) cause: GraceCause,
+}
+
+/// Why a server may lack the keys of leases that are still running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GraceCause {
+    Start,
+    Switchover,
+}
+
+impl GraceCause {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Start => "it has just started",
+            Self::Switchover => "it has replaced a master whose latest locks no replica confirmed",
+        }
+    }
 }
 
 impl InGrace {
     /// Creates a grace period during which no attempt can succeed.
-    pub(crate) fn until(end: Instant, is_explicit: bool) -> Self {
+    pub(crate) fn until(end: Instant, is_explicit: bool, cause: GraceCause) -> Self {
         Self {
             end,
             retry_at: end,
             is_explicit,
+            cause,
         }
     }
 
@@ -53,7 +71,8 @@ impl fmt::Display for InGrace {
         let seconds = millis.div_ceil(1000).max(1);
         write!(
             f,
-            "it has just started, and grants no locks for another {seconds}s (restart_grace)"
+            "{}, and grants no locks for another {seconds}s (restart_grace)",
+            self.cause.as_str()
         )
     }
 }

@@ -384,8 +384,8 @@ impl Builder {
     /// [promise P15](crate::guide::promises)). Without this setting, a locker only [waits for 2
     /// seconds](crate::guide::production#what-the-defaults-do), which is enough for holders that
     /// can reach the server to notice their loss. [`Duration::ZERO`] turns that off too, which is
-    /// useful [in tests](crate::guide::testing#with-a-real-redis). What follows applies to
-    /// values above zero.
+    /// useful [in tests](crate::guide::testing#with-a-real-redis), and is the only value that turns
+    /// off the short wait for a promoted replica. What follows applies to values above zero.
     ///
     /// Set `longest_ttl` to the longest [TTL](crate::Lock::ttl) used by any process that shares the
     /// locks, and enable the setting in all of those processes. The default TTL is 10 seconds.

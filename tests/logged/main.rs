@@ -24,5 +24,6 @@ mod sentinel_search;
 mod servers;
 mod slow_replies;
 mod suitability;
+mod switchover;
 mod url_typos;
 mod urls;

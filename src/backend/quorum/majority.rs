@@ -149,7 +149,7 @@ impl Quorum {
         let missing = faults.len().saturating_sub(self.minority());
         let last = *graces.get(missing.checked_sub(1)?)?;
         if graces.len() == faults.len() {
-            Some(InGrace::until(last.end, last.is_explicit))
+            Some(InGrace::until(last.end, last.is_explicit, last.cause))
         } else {
             // A server that failed for another reason may recover sooner and complete the majority.
             Some(last.or_sooner())

@@ -17,6 +17,7 @@ pub const PAST_GRACE: Duration = Duration::from_millis(3100);
 /// The wait for a server that has just started, without `restart_grace`.
 const DEFAULT_GRACE: Duration = Duration::from_secs(2);
 const DEFAULT_CLUSTER_GRACE: Duration = Duration::from_secs(4);
+const SWITCHOVER_GRACE: Duration = Duration::from_secs(4);
 
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub struct Protection {
@@ -71,6 +72,8 @@ impl Protection {
         // No server lives long enough in a run to be sure that the default does not apply to it.
         let is_promotion = fault.is_failover() || fault == Fault::ClusterFailover;
         match engine {
+            // The old master may have granted locks without a replica.
+            Engine::Server if self.replicas.is_none() && is_promotion => SWITCHOVER_GRACE,
             _ if self.restart_grace && fault.starts_a_master() => PAST_GRACE,
             _ if self.restart_grace || !(fault.starts_a_master() || is_promotion) => Duration::ZERO,
             Engine::Cluster => DEFAULT_CLUSTER_GRACE,

@@ -1,4 +1,4 @@
-//! The grace period of lockers that do not set `restart_grace`.
+//! The short grace period for a server that this process has not seen at its address before.
 //!
 //! A new server cannot be told from one that has lost its keys, and a whole TTL is too long to wait for
 //! every new server. Instead of waiting for the old leases to expire, we wait for their holders to find
@@ -8,24 +8,30 @@
 //! The period counts from when this process could first use the server, rather than from its start.
 //! Until it has loaded its data, or a load balancer has admitted it, holders cannot ask it either.
 //!
+//! A replica that was promoted while the old master still granted locks lacks their keys too. We know of
+//! such locks if we have just taken or renewed one ourselves. Their holders find out at their next renewal.
+//!
 //! If a server hides its `run_id` or its uptime, any outage may have been a restart.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 // Use the system clock, because tests can pause tokio's.
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::backend::InGrace;
 use crate::backend::redis::connection::facts::info::ServerInfo;
 use crate::backend::redis::restarts::period::{remaining_grace, report_grace};
+use crate::backend::{GraceCause, InGrace};
 use crate::util::fork::PerProcess;
 
 /// Twice the longest time that a holder leaves between two attempts to reconnect and check.
 const GRACE: Duration = Duration::from_secs(2);
 /// A cluster node refuses holders too for its first 2 s.
 const CLUSTER_GRACE: Duration = Duration::from_secs(4);
+/// With the default TTL, a holder has tried to renew its lease by then.
+const SWITCHOVER_GRACE: Duration = Duration::from_secs(4);
 /// A server that has been up for longer needs no grace, because leases with the default TTL have expired.
 const YOUNG: Duration = Duration::from_secs(10);
 /// Replaces [`YOUNG`] if we have seen another process at the address, so that this is no first start.
@@ -33,7 +39,8 @@ const YOUNG_AFTER_RESTART: Duration = Duration::from_secs(60);
 /// Addresses come and go, as in Kubernetes. Forgetting one only makes its server look new to us.
 const MAX_ADDRESSES: usize = 1024;
 
-/// All lockers share one period for each start of a server, so that a process only waits once.
+/// All lockers share one period for each start of a server, so that a process only waits once. Even those
+/// that do not wait add what they see.
 static STARTS: PerProcess<Mutex<Starts>> = PerProcess::new(Mutex::default);
 
 /// Records that a connection to the server could not be opened.
@@ -48,23 +55,35 @@ pub(super) fn on_lost(server: &str, time: Instant) {
     STARTS.get().lock().on_outage(server, time, time + YOUNG);
 }
 
-/// Returns what is left of the server's grace period.
-pub(super) fn grace(server: &Arc<str>, info: &ServerInfo) -> Option<InGrace> {
+/// Records whether the latest write to the server has counted although its replica was missing.
+pub(super) fn on_write(server: &str, is_unreplicated: bool) {
+    if let Some(address) = STARTS.get().lock().0.get_mut(server) {
+        address.last_unreplicated = is_unreplicated.then(Instant::now);
+    }
+}
+
+/// Records what a server has reported, and returns what is left of its grace period if that `applies`.
+/// The first such caller reports the period, even if the server is still loading.
+pub(super) fn grace(
+    server: &Arc<str>,
+    info: &ServerInfo,
+    applies: impl FnOnce(&InGrace) -> bool,
+) -> Option<InGrace> {
     let mut starts = STARTS.get().lock();
     // Read the clock under the lock, or another connection's empty period could end after `now`.
     let now = Instant::now();
-    let (end, is_new) = starts.end_of_grace(server, info, now);
-    drop(starts);
-    let remaining = end
-        .checked_duration_since(now)
-        .filter(|left| !left.is_zero())?;
-    if is_new {
-        report_grace(Arc::clone(server), remaining);
+    let start = starts.address(server).meet(info, now);
+    let remaining = start.remaining(now);
+    let grace = InGrace::until(tokio::time::Instant::now() + remaining, false, start.cause);
+    if remaining.is_zero() || !applies(&grace) {
+        return None;
     }
-    Some(InGrace::until(
-        tokio::time::Instant::now() + remaining,
-        false,
-    ))
+    let was_reported = mem::replace(&mut start.is_reported, true);
+    drop(starts);
+    if !was_reported {
+        report_grace(Arc::clone(server), remaining, grace.cause);
+    }
+    Some(grace)
 }
 
 /// What we know about the last start of the server at each address.
@@ -76,12 +95,18 @@ struct Address {
     last: Option<Start>,
     /// If there has been an outage since, until when a new connection assumes that it was a restart.
     suspect_until: Option<Instant>,
+    /// When a write last counted without a replica, unless one has confirmed a write since.
+    last_unreplicated: Option<Instant>,
 }
 
 struct Start {
     run_id: Option<String>,
     seen: Instant,
-    end_of_grace: Instant,
+    cause: GraceCause,
+    grace: Duration,
+    /// When the grace period began. This is not set while the server is loading its data.
+    usable_since: Option<Instant>,
+    is_reported: bool,
 }
 
 impl Starts {
@@ -90,33 +115,6 @@ impl Starts {
         if address.last.as_ref().is_none_or(|last| last.seen < time) {
             address.suspect_until = address.suspect_until.max(Some(suspect_until));
         }
-    }
-
-    /// Returns when the grace period ends, and whether we see this start for the first time.
-    fn end_of_grace(&mut self, server: &str, info: &ServerInfo, now: Instant) -> (Instant, bool) {
-        let address = self.address(server);
-        let had_outage = address.suspect_until.take() > Some(now);
-        let young = match &address.last {
-            Some(last) if last.is_same(info, had_outage, now) => return (last.end_of_grace, false),
-            Some(_) => YOUNG_AFTER_RESTART,
-            None => YOUNG,
-        };
-        let grace = if info.is_cluster_node {
-            CLUSTER_GRACE
-        } else {
-            GRACE
-        };
-        let end_of_grace = match info.uptime {
-            Some(uptime) => now + grace.min(remaining_grace(young, uptime)),
-            None if had_outage => now + grace,
-            None => now,
-        };
-        address.last = Some(Start {
-            run_id: info.run_id.clone(),
-            seen: now,
-            end_of_grace,
-        });
-        (end_of_grace, true)
     }
 
     fn address(&mut self, server: &str) -> &mut Address {
@@ -130,13 +128,67 @@ impl Starts {
     }
 }
 
+impl Address {
+    /// Returns the start of the server that has just reported `info`.
+    fn meet(&mut self, info: &ServerInfo, now: Instant) -> &mut Start {
+        let had_outage = self.suspect_until.take() > Some(now);
+        let start = match self.last.take() {
+            Some(last) if last.is_same(info, had_outage, now) => last,
+            last => self.new_start(last.as_ref(), info, had_outage, now),
+        };
+        let start = self.last.insert(start);
+        if !info.is_loading {
+            // Nothing tells an idle connection when loading ends.
+            let latest = start.seen + YOUNG_AFTER_RESTART;
+            start.usable_since.get_or_insert(now.min(latest));
+        }
+        start
+    }
+
+    fn new_start(
+        &self,
+        last: Option<&Start>,
+        info: &ServerInfo,
+        had_outage: bool,
+        now: Instant,
+    ) -> Start {
+        let young = last.map_or(YOUNG, |_| YOUNG_AFTER_RESTART);
+        let grace = if info.is_cluster_node {
+            CLUSTER_GRACE
+        } else {
+            GRACE
+        };
+        let has_unreplicated_leases = self.last_unreplicated.is_some_and(|it| now < it + YOUNG);
+        let (cause, grace) = match info.uptime {
+            _ if has_unreplicated_leases => (GraceCause::Switchover, SWITCHOVER_GRACE),
+            Some(uptime) => (GraceCause::Start, grace.min(remaining_grace(young, uptime))),
+            None if had_outage || info.is_loading => (GraceCause::Start, grace),
+            None => (GraceCause::Start, Duration::ZERO),
+        };
+        Start {
+            run_id: info.run_id.clone(),
+            seen: now,
+            cause,
+            grace,
+            usable_since: None,
+            is_reported: false,
+        }
+    }
+}
+
 impl Start {
+    fn remaining(&self, now: Instant) -> Duration {
+        self.usable_since.unwrap_or(now) + self.grace - now
+    }
+
     /// Returns `true` if the server that has just reported `info` has not restarted since this start.
     fn is_same(&self, info: &ServerInfo, had_outage: bool, now: Instant) -> bool {
-        match (&info.run_id, info.uptime) {
-            (Some(_), Some(_)) => info.run_id == self.run_id,
-            (_, uptime) => {
-                let since_grace = (now - self.end_of_grace).as_secs();
+        match (&info.run_id, info.uptime, self.usable_since) {
+            (Some(_), Some(_), _) => info.run_id == self.run_id,
+            // A period that has not begun covers another restart too.
+            (_, _, None) => true,
+            (_, uptime, Some(since)) => {
+                let since_grace = (now - (since + self.grace)).as_secs();
                 !had_outage && uptime.is_none_or(|uptime| uptime >= since_grace.cast_signed())
             }
         }
@@ -159,7 +211,7 @@ mod tests {
             uptime: Some(uptime),
             ..ServerInfo::default()
         };
-        starts.end_of_grace(server, &info, now).0 - now
+        starts.address(server).meet(&info, now).remaining(now)
     }
 
     #[test]
@@ -183,7 +235,7 @@ mod tests {
             if let Some(lost) = lost {
                 starts.on_outage("a", at(lost), at(lost) + YOUNG);
             }
-            starts.end_of_grace("a", &ServerInfo::default(), at(now)).0 - at(now)
+            (starts.address("a").meet(&ServerInfo::default(), at(now))).remaining(at(now))
         };
         assert_eq!(wait_after(None, 0), Duration::ZERO);
         assert_eq!(wait_after(Some(5), 6), GRACE);
@@ -200,11 +252,26 @@ mod tests {
                 uptime: Some(uptime),
                 ..ServerInfo::default()
             };
-            starts.end_of_grace("a", &info, now).0 - now
+            starts.address("a").meet(&info, now).remaining(now)
         };
         assert_eq!(wait(0, 0), GRACE);
         assert_eq!(wait(5, 4), Duration::ZERO);
         assert_eq!(wait(100, 30), GRACE);
+    }
+
+    #[test]
+    fn a_new_master_has_a_grace_period_for_10_seconds_after_an_unreplicated_write() {
+        for (age, expected) in [(9, SWITCHOVER_GRACE), (10, Duration::ZERO)] {
+            let (mut starts, start) = (Starts::default(), Instant::now());
+            let now = start + Duration::from_secs(age);
+            wait(&mut starts, "address", "old", 1000, start);
+            starts.address("address").last_unreplicated = Some(start);
+            assert_eq!(
+                wait(&mut starts, "address", "old", 1000, now),
+                Duration::ZERO
+            );
+            assert_eq!(wait(&mut starts, "address", "new", 1000, now), expected);
+        }
     }
 
     #[test]

@@ -3,19 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::backend::GraceCause;
 use crate::telemetry::events::event;
 use crate::types::options::margin;
 
 /// Redis computes its uptime from two timestamps in whole seconds, so it can be this much too high.
 pub(super) const UPTIME_RESOLUTION: Duration = Duration::from_secs(1);
 
-pub(super) fn report_grace(server: Arc<str>, remaining: Duration) {
+pub(super) fn report_grace(server: Arc<str>, remaining: Duration, cause: GraceCause) {
     event!(
         info,
         "restart_grace",
         %server,
         ?remaining,
-        "redis has just started and grants no locks yet"
+        cause = cause.as_str(),
+        "redis grants no locks yet"
     );
 }
 

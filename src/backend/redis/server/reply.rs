@@ -22,6 +22,7 @@ use uuid::Uuid;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::replicas::wait::WaitResult;
 use crate::backend::redis::connection::replicas::{Deadlines, Proof};
+use crate::backend::redis::restarts::on_lease_written;
 use crate::backend::{Claim, MIN_FIRST_CONNECT_TIMEOUT};
 use crate::error::Fault;
 use crate::types::options::lease_time;
@@ -77,14 +78,16 @@ impl Reply {
     pub(super) async fn confirm(&self, deadline: Instant) -> Result<Confirmed, Fault> {
         let connection = &self.connection;
         connection.look_if_useful();
+        let mut proof = Proof::NoReplica;
         if connection.replicas.is_required() {
             let (early, deadlines) = (self.early_wait.lock().take(), self.deadlines(deadline));
             // Box this future, so that it doesn't bloat the future of every request.
-            let proof = Box::pin(connection.wait_for_replicas(early, deadlines)).await?;
-            if proof == Proof::Replica {
-                connection.on_write_confirmed();
-            }
+            proof = Box::pin(connection.wait_for_replicas(early, deadlines)).await?;
         }
+        if proof == Proof::Replica {
+            connection.on_write_confirmed();
+        }
+        on_lease_written(connection, proof);
         Ok(Confirmed { sent: self.sent })
     }
 

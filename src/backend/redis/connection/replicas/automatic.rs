@@ -148,6 +148,11 @@ impl Automatic {
         self.read(State::expects_replica).unwrap_or(false)
     }
 
+    pub(super) fn may_have_been_promoted(&self) -> bool {
+        let has_left = |it: &State| it.expects_replica() || it.may_have_missed_failover();
+        !self.masters.is_monitored && self.read(has_left) == Some(true)
+    }
+
     pub(super) fn confirming(&self) -> Option<RequiredReplicas> {
         (self.read(State::is_confirming)?).then_some(self.masters.required)
     }

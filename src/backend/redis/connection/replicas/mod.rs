@@ -87,6 +87,11 @@ impl ReplicaWait {
         }
     }
 
+    /// Returns `true` if the master has lost a replica that its address could lead to next.
+    pub(crate) fn may_have_been_promoted(&self) -> bool {
+        (self.automatic()).is_some_and(Automatic::may_have_been_promoted)
+    }
+
     pub(crate) fn is_explicit(&self) -> bool {
         matches!(self.setting, Setting::Explicit(_))
     }
