@@ -60,16 +60,9 @@ pub(super) async fn say_hello(
     let user = settings.username().unwrap_or("default");
     let login = settings.password().map(|password| ("AUTH", user, password));
     let hello = redis::cmd("HELLO").arg(3).arg(login).take();
+    let refusal = |fault: &Fault| Resp3Refusal::of(fault.cause.downcast_ref()?);
     match connection.request(&hello, deadline).await {
-        Err(fault)
-            if fault
-                .cause
-                .downcast_ref()
-                .and_then(Resp3Refusal::of)
-                .is_some() =>
-        {
-            Ok(false)
-        }
+        Err(fault) if refusal(&fault).is_some() => Ok(false),
         reply => reply.map(|_| true).map_err(without_credentials),
     }
 }

@@ -90,7 +90,8 @@ impl Connector {
             Ok(self.fall_back_to(connection, why))
         };
         let mut outcome = self.open_resp3(target, Publish::Pipelined, deadline).await;
-        if matches!(outcome, Err(HelloFailed(_))) && is_unproven() {
+        if let Err(HelloFailed(_)) = outcome {
+            // This also finds the cause of an outage. redis-rs loses the error of a server that hangs up.
             let mut connection = resp2().await?;
             if !say_hello(&connection, settings, deadline).await? && is_unproven() {
                 if connection.is_broken() {
