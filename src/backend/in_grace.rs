@@ -28,6 +28,7 @@ pub(crate) struct InGrace {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GraceCause {
     Start,
+    Suspicion,
     Switchover,
 }
 
@@ -35,6 +36,7 @@ impl GraceCause {
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Start => "it has just started",
+            Self::Suspicion => "it may have restarted, since it hides its uptime",
             Self::Switchover => "it has replaced a master whose latest locks no replica confirmed",
         }
     }

@@ -171,7 +171,8 @@ async fn p1_an_empty_restart_gives_no_second_holder() {
 #[tokio::test]
 async fn p1_an_empty_restart_of_a_server_without_a_run_id_gives_no_second_holder() {
     assert_an_empty_restart_gives_no_second_holder(Server::start(), |link| {
-        link.replace("INFO", &["ECHO", "role:master\r\nuptime_in_seconds:30"]);
+        let script = "return (redis.call('INFO'):gsub('run_id:', 'hidden:'))";
+        link.replace("INFO", &["EVAL", script, "0"]);
         link.url()
     })
     .await;

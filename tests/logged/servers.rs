@@ -9,6 +9,8 @@ use redlease::{Builder, Locker};
 use testkit::*;
 
 use crate::common::logs;
+use crate::common::overlaps::{hold, overlaps, rivals};
+use crate::common::waiters::each_kind;
 
 const DAY: Duration = Duration::from_hours(24);
 const CANNOT_WAIT: &str = "cannot_wait_for_replicas";
@@ -22,6 +24,18 @@ struct Row {
     imitate: fn(&Proxy),
     /// The warning that is logged if locks do not wait for the replica.
     warning: Option<&'static str>,
+    restart: Restart,
+}
+
+/// When a locker finds out that the server has restarted.
+#[derive(PartialEq)]
+enum Restart {
+    /// On its next connection. The real Envoy and Redis Software can keep the old one open.
+    Always,
+    /// Only if it has failed to connect.
+    AfterOutage,
+    /// It says so instead.
+    Never,
 }
 
 const STOCK: Row = Row {
@@ -30,6 +44,7 @@ const STOCK: Row = Row {
     query: "",
     imitate: |_| (),
     warning: None,
+    restart: Restart::Always,
 };
 
 macro_rules! servers {
@@ -43,6 +58,16 @@ macro_rules! servers {
             async fn waits_for_its_replica_or_warns() {
                 ROW.assert_waits_or_warns().await;
             }
+
+            #[tokio::test]
+            async fn closed_connections_cause_no_pause() {
+                ROW.assert_no_pause().await;
+            }
+
+            #[tokio::test]
+            async fn an_empty_restart_gives_no_second_holder_or_a_warning_says_so() {
+                ROW.assert_no_second_holder().await;
+            }
         }
     )*};
 }
@@ -55,11 +80,13 @@ servers! {
     without_channels: { rights: "resetchannels" }
     io_threads: { arguments: &["--io-threads", "2"] }
     io_threads_without_info: { arguments: &["--io-threads", "2"], rights: "-@dangerous" }
-    resp2: { query: "?protocol=resp2", warning: Some(PROTECTIONS_OFF) }
-    without_hello: { imitate: Proxy::refuse_hello, warning: Some(PROTECTIONS_OFF) }
+    resp2: { query: "?protocol=resp2", warning: Some(PROTECTIONS_OFF), restart: Restart::Never }
+    without_hello: { imitate: Proxy::refuse_hello, warning: Some(PROTECTIONS_OFF), restart: Restart::Never }
     azure_cache: { imitate: |proxy| tell_server_section_and(proxy, "role:master") }
-    upstash: { imitate: upstash }
-    elasticache_serverless: { imitate: elasticache_serverless, warning: Some(CANNOT_WAIT) }
+    upstash: { imitate: upstash, restart: Restart::AfterOutage }
+    elasticache_serverless: {
+        imitate: elasticache_serverless, warning: Some(CANNOT_WAIT), restart: Restart::AfterOutage
+    }
     redis_software: { imitate: redis_software, warning: Some(CANNOT_WAIT) }
     envoy: { imitate: envoy, warning: Some(CANNOT_WAIT) }
 }
@@ -150,5 +177,46 @@ impl Row {
             let is_awaited = requests.iter().any(|it| it == "WAIT 1 1000");
             assert!(is_awaited, "WAIT should follow the script: {requests:?}");
         }
+    }
+
+    async fn assert_no_pause(&self) {
+        logs::capture();
+        let server = self.launch().start().unwrap();
+        let address = self.address_of(&server);
+        // This sits out the wait for a new server, if there is one.
+        let locker = self.connect(Locker::builder(), &address).await;
+        address.cut();
+        drop(locker.mutex("k").lock().await.unwrap());
+        let has_uptime = self.restart == Restart::Always && !self.rights.contains("-@dangerous");
+        let pauses = logs::count(&address.server(), "event=\"restart_grace\"");
+        assert!(pauses <= usize::from(has_uptime), "{pauses} pauses");
+    }
+
+    async fn assert_no_second_holder(&self) {
+        logs::capture();
+        let mut server = self.launch().start().unwrap();
+        let [link, address] = [(); 2].map(|()| self.address_of(&server));
+        let (holder, rival) = tokio::join!(
+            self.connect(Locker::builder().flush_timeout(Duration::ZERO), &link),
+            self.connect(Locker::builder(), &address),
+        );
+        if self.restart == Restart::Never {
+            return assert_eq!(logs::count(&address.server(), PROTECTIONS_OFF), 1);
+        }
+        let guards = hold(each_kind(&holder)).await;
+        link.hold();
+        server.kill();
+        if self.restart == Restart::AfterOutage {
+            let lock = rival.mutex("k").outage_limit(Duration::from_millis(500));
+            lock.lock().await.unwrap_err();
+        }
+        server.restart();
+        // The holder is a little slower than its rival.
+        let reconnect = async {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            link.pass();
+        };
+        let overlaps = overlaps(&guards, rivals(&rival));
+        assert_eq!(tokio::join!(overlaps, reconnect).0, 0);
     }
 }

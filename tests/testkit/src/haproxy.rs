@@ -52,6 +52,11 @@ impl HaProxy {
         proxy
     }
 
+    /// Returns the loopback port that the proxy listens on.
+    pub fn port(&self) -> u16 {
+        self.port.number
+    }
+
     /// Returns the proxy's address.
     pub fn server(&self) -> String {
         format!("127.0.0.1:{}", self.port.number)

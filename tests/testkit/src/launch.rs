@@ -40,6 +40,8 @@ pub(crate) const ATTEMPTS: usize = 10;
 pub struct Launch {
     pub(crate) arguments: Vec<String>,
     environment: Vec<(OsString, OsString)>,
+    /// A command that executes the server in its own place.
+    wrapper: Vec<&'static str>,
     configuration: Option<String>,
     /// The names and contents of files to create in the server's folder before its first start.
     files: Vec<(&'static str, String)>,
@@ -82,6 +84,13 @@ impl Launch {
     #[must_use]
     pub fn env(mut self, name: impl Into<OsString>, value: impl Into<OsString>) -> Self {
         self.environment.push((name.into(), value.into()));
+        self
+    }
+
+    /// Starts the server through a command that replaces itself with it, such as `setarch -R`.
+    #[must_use]
+    pub fn wrapped_in(mut self, wrapper: &[&'static str]) -> Self {
+        self.wrapper = wrapper.to_vec();
         self
     }
 
@@ -162,7 +171,10 @@ impl Launch {
         let mut command = if is_kvrocks {
             kvrocks::command()
         } else {
-            Command::new(server_program())
+            let words = [&self.wrapper[..], &[server_program()]].concat();
+            let mut command = Command::new(words[0]);
+            command.args(&words[1..]);
+            command
         };
         if self.configuration.is_some() {
             command.args(is_kvrocks.then_some("-c")).arg(CONFIGURATION);

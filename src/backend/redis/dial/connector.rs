@@ -46,6 +46,7 @@ use crate::backend::redis::errors::class::{
     fault_of, is_login_refused, is_not_resp, is_permanent_connect_error,
 };
 use crate::backend::redis::errors::server_error::ServerError;
+use crate::backend::redis::restarts;
 use crate::backend::{MIN_FIRST_CONNECT_TIMEOUT, PushListener};
 use crate::error::Fault;
 
@@ -248,7 +249,7 @@ impl Connector {
     fn on_failure(&self, mut fault: Fault, server: &str, address: &ConnectionAddr) -> Fault {
         if !fault.permanent {
             self.endpoint.on_unavailable(server);
-            self.options.restart_grace.on_unavailable(server);
+            restarts::on_unavailable(server);
         }
         fault.server = endpoint::describe_server(&*self.endpoint, server, address);
         fault

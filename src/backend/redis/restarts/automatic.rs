@@ -11,7 +11,9 @@
 //! A replica that was promoted while the old master still granted locks lacks their keys too. We know of
 //! such locks if we have just taken or renewed one ourselves. Their holders find out at their next renewal.
 //!
-//! If a server hides its `run_id` or its uptime, any outage may have been a restart.
+//! A closed connection is no sign of a restart, because proxies close idle ones. Each new connection asks
+//! the server instead. If it hides both its `run_id` and its uptime, we can only suspect a restart: when an
+//! attempt to connect has failed, when it is loading, or when its Lua interpreter has moved.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -36,6 +38,9 @@ const SWITCHOVER_GRACE: Duration = Duration::from_secs(4);
 const YOUNG: Duration = Duration::from_secs(10);
 /// Replaces [`YOUNG`] if we have seen another process at the address, so that this is no first start.
 const YOUNG_AFTER_RESTART: Duration = Duration::from_secs(60);
+/// A server without a `run_id` can look new on every connection, and a proxy can close each of them during
+/// its grace period. After this many periods in a row, we let requests through.
+const MAX_PERIODS_IN_A_ROW: u32 = 3;
 /// Addresses come and go, as in Kubernetes. Forgetting one only makes its server look new to us.
 const MAX_ADDRESSES: usize = 1024;
 
@@ -44,15 +49,8 @@ const MAX_ADDRESSES: usize = 1024;
 static STARTS: PerProcess<Mutex<Starts>> = PerProcess::new(Mutex::default);
 
 /// Records that a connection to the server could not be opened.
-pub(super) fn on_unavailable(server: &str) {
-    let now = Instant::now();
-    (STARTS.get().lock()).on_outage(server, now, now + YOUNG_AFTER_RESTART);
-}
-
-/// Records that a connection was lost at `time`. Proxies also close idle connections, so this only counts
-/// until leases with the default TTL have expired.
-pub(super) fn on_lost(server: &str, time: Instant) {
-    STARTS.get().lock().on_outage(server, time, time + YOUNG);
+pub(crate) fn on_unavailable(server: &str) {
+    STARTS.get().lock().address(server).last_outage = Some(Instant::now());
 }
 
 /// Records whether the latest write to the server has counted although its replica was missing.
@@ -93,30 +91,27 @@ struct Starts(BTreeMap<Box<str>, Address>);
 #[derive(Default)]
 struct Address {
     last: Option<Start>,
-    /// If there has been an outage since, until when a new connection assumes that it was a restart.
-    suspect_until: Option<Instant>,
+    /// When an attempt to connect last failed, unless one has succeeded since.
+    last_outage: Option<Instant>,
     /// When a write last counted without a replica, unless one has confirmed a write since.
     last_unreplicated: Option<Instant>,
 }
 
 struct Start {
+    /// What the server reported when we first met it.
     run_id: Option<String>,
+    uptime: Option<i64>,
+    interpreter: Option<String>,
     seen: Instant,
     cause: GraceCause,
     grace: Duration,
     /// When the grace period began. This is not set while the server is loading its data.
     usable_since: Option<Instant>,
+    periods_in_a_row: u32,
     is_reported: bool,
 }
 
 impl Starts {
-    fn on_outage(&mut self, server: &str, time: Instant, suspect_until: Instant) {
-        let address = self.address(server);
-        if address.last.as_ref().is_none_or(|last| last.seen < time) {
-            address.suspect_until = address.suspect_until.max(Some(suspect_until));
-        }
-    }
-
     fn address(&mut self, server: &str) -> &mut Address {
         if self.0.len() >= MAX_ADDRESSES && !self.0.contains_key(server) {
             let seen = |address: &Address| address.last.as_ref().map(|last| last.seen);
@@ -131,12 +126,13 @@ impl Starts {
 impl Address {
     /// Returns the start of the server that has just reported `info`.
     fn meet(&mut self, info: &ServerInfo, now: Instant) -> &mut Start {
-        let had_outage = self.suspect_until.take() > Some(now);
+        let had_outage = (self.last_outage.take()).is_some_and(|it| now < it + YOUNG_AFTER_RESTART);
         let start = match self.last.take() {
             Some(last) if last.is_same(info, had_outage, now) => last,
             last => self.new_start(last.as_ref(), info, had_outage, now),
         };
         let start = self.last.insert(start);
+        start.interpreter = info.interpreter.clone().or(start.interpreter.take());
         if !info.is_loading {
             // Nothing tells an idle connection when loading ends.
             let latest = start.seen + YOUNG_AFTER_RESTART;
@@ -162,15 +158,20 @@ impl Address {
         let (cause, grace) = match info.uptime {
             _ if has_unreplicated_leases => (GraceCause::Switchover, SWITCHOVER_GRACE),
             Some(uptime) => (GraceCause::Start, grace.min(remaining_grace(young, uptime))),
-            None if had_outage || info.is_loading => (GraceCause::Start, grace),
+            None if had_outage || info.is_loading || last.is_some() => {
+                (GraceCause::Suspicion, grace)
+            }
             None => (GraceCause::Start, Duration::ZERO),
         };
         Start {
             run_id: info.run_id.clone(),
+            uptime: info.uptime,
+            interpreter: None,
             seen: now,
             cause,
             grace,
             usable_since: None,
+            periods_in_a_row: last.map_or(0, |last| last.recent_periods(now)) + 1,
             is_reported: false,
         }
     }
@@ -181,15 +182,28 @@ impl Start {
         self.usable_since.unwrap_or(now) + self.grace - now
     }
 
+    /// Returns how many periods in a row a new one would follow.
+    fn recent_periods(&self, now: Instant) -> u32 {
+        let end = self.usable_since.unwrap_or(now) + self.grace;
+        let is_recent = !self.grace.is_zero() && now < end + GRACE;
+        if is_recent { self.periods_in_a_row } else { 0 }
+    }
+
     /// Returns `true` if the server that has just reported `info` has not restarted since this start.
     fn is_same(&self, info: &ServerInfo, had_outage: bool, now: Instant) -> bool {
-        match (&info.run_id, info.uptime, self.usable_since) {
-            (Some(_), Some(_), _) => info.run_id == self.run_id,
+        match (&info.run_id, info.uptime) {
+            (Some(_), _) => info.run_id == self.run_id,
             // A period that has not begun covers another restart too.
-            (_, _, None) => true,
-            (_, uptime, Some(since)) => {
-                let since_grace = (now - (since + self.grace)).as_secs();
-                !had_outage && uptime.is_none_or(|uptime| uptime >= since_grace.cast_signed())
+            _ if self.usable_since.is_none() => true,
+            _ if self.recent_periods(now) >= MAX_PERIODS_IN_A_ROW => true,
+            // Both uptimes are rounded.
+            (None, Some(uptime)) => {
+                let growth = uptime.saturating_sub(self.uptime.unwrap_or(0));
+                growth >= (now - self.seen).as_secs().cast_signed() - 1
+            }
+            (None, None) => {
+                let both = info.interpreter.as_ref().zip(self.interpreter.as_ref());
+                !had_outage && !info.is_loading && both.is_none_or(|(new, old)| new == old)
             }
         }
     }
@@ -228,19 +242,34 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_hides_its_uptime_has_one_grace_period_after_each_recent_outage() {
-        let (mut starts, start) = (Starts::default(), Instant::now());
+    fn a_server_that_hides_its_start_has_one_grace_period_after_each_recent_outage() {
+        let (mut address, start) = (Address::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut wait_after = |lost: Option<u64>, now: u64| {
-            if let Some(lost) = lost {
-                starts.on_outage("a", at(lost), at(lost) + YOUNG);
-            }
-            (starts.address("a").meet(&ServerInfo::default(), at(now))).remaining(at(now))
+        let mut wait_after = |outage: Option<u64>, now: u64| {
+            address.last_outage = outage.map(at);
+            (address.meet(&ServerInfo::default(), at(now))).remaining(at(now))
         };
         assert_eq!(wait_after(None, 0), Duration::ZERO);
         assert_eq!(wait_after(Some(5), 6), GRACE);
-        assert_eq!(wait_after(Some(5), 7), GRACE / 2);
-        assert_eq!(wait_after(Some(20), 31), Duration::ZERO);
+        assert_eq!(wait_after(None, 7), GRACE / 2);
+        assert_eq!(wait_after(Some(20), 81), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_server_that_always_looks_new_gets_three_periods_in_a_row() {
+        for uptime in [None, Some(0)] {
+            let (mut address, start) = (Address::default(), Instant::now());
+            let is_paused = [0, 2, 4, 6, 7, 8].map(|second| {
+                let now = start + Duration::from_secs(second);
+                let info = ServerInfo {
+                    uptime,
+                    ..ServerInfo::default()
+                };
+                address.last_outage = Some(now);
+                !address.meet(&info, now).remaining(now).is_zero()
+            });
+            assert_eq!(is_paused, [true, true, true, false, false, true]);
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The short grace period of a locker that does not set `restart_grace`.
 
+mod hidden_start;
 mod overlaps;
 
 use std::time::{Duration, Instant};

@@ -19,6 +19,8 @@ const ACTIVE_REPLICA: &str = "active-replica";
 pub(crate) struct ServerInfo {
     /// The random ID that the server generated at startup.
     pub(crate) run_id: Option<String>,
+    /// The address of the Lua interpreter, if `INFO` is refused. Most systems choose another at each start.
+    pub(crate) interpreter: Option<String>,
     /// In seconds. It can be negative if the server's clock was set back.
     pub(crate) uptime: Option<i64>,
     pub(crate) is_loading: bool,
@@ -130,6 +132,7 @@ impl ServerInfo {
         let is_replica = role == Some(Role::Replica);
         Self {
             run_id: text("run_id").filter(is_real),
+            interpreter: None,
             uptime,
             is_loading: is_positive("loading"),
             is_cluster_node: is_positive("cluster_enabled"),

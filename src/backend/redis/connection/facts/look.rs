@@ -191,7 +191,10 @@ impl Connection {
 
     /// Finds out without `INFO` whether the server is still loading, and what it has been started as.
     async fn probe_start(&self, info: &mut ServerInfo, deadline: Instant) -> Result<(), Fault> {
-        let (hello, ping) = tokio::join!(biased; self.hello(deadline), self.ping(deadline));
+        let (hello, ping) = (self.hello(deadline), self.ping(deadline));
+        let (hello, ping, interpreter) =
+            tokio::join!(biased; hello, ping, self.interpreter(deadline));
+        info.interpreter = interpreter;
         info.is_loading = ping.is_err_and(|fault| is_loading(&fault));
         let hello = hello?;
         let text = |name| redis::from_redis_value_ref::<String>(hello.get(name)?).ok();
@@ -200,6 +203,13 @@ impl Connection {
         info.defers_acknowledgements = text("server").is_some_and(|name| name == "redis")
             && text("version").is_some_and(|version| threads_defer(&version));
         Ok(())
+    }
+
+    /// Returns the address of the server's Lua interpreter, which the operating system usually randomizes.
+    pub(crate) async fn interpreter(&self, deadline: Instant) -> Option<String> {
+        let mut eval = redis::cmd("EVAL");
+        let reply = self.request(eval.arg("return tostring(redis)").arg(0), deadline);
+        redis::from_redis_value(reply.await.ok()?).ok()
     }
 
     pub(crate) fn record(&self, Look { info, asked }: Look) {

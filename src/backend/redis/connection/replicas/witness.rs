@@ -31,7 +31,10 @@ pub(crate) async fn ask_address(
     let is_same = match (&info.run_id, &old.info().run_id) {
         (Some(new), Some(old)) => Some(new == old),
         _ if old.receives_grants => new.shares_server_with(old, deadline).await,
-        _ => share_an_interpreter(new, old, deadline).await,
+        _ => {
+            let (new, old) = tokio::join!(new.interpreter(deadline), old.interpreter(deadline));
+            new.zip(old).map(|(new, old)| new == old)
+        }
     };
     let role = match info.role {
         None => new.fetch_role(deadline).await?,
@@ -45,22 +48,4 @@ pub(crate) async fn ask_address(
         (_, Some(Role::Replica)) => Answer::Replaced(old.not_master()),
         _ => Answer::Unknown(no("the server does not tell who it is")),
     })
-}
-
-/// Compares the servers of a user who may neither run `INFO` nor use channels.
-async fn share_an_interpreter(
-    new: &Connection,
-    old: &Connection,
-    deadline: Instant,
-) -> Option<bool> {
-    // The operating system randomizes this address.
-    let address = redis::cmd("EVAL")
-        .arg("return tostring(redis)")
-        .arg(0)
-        .take();
-    let (new, old) = tokio::join!(
-        new.request(&address, deadline),
-        old.request(&address, deadline)
-    );
-    Some(new.ok()? == old.ok()?)
 }
