@@ -6,6 +6,7 @@ mod fake_wait;
 mod leases;
 mod pipelined;
 mod shortfall;
+mod side_effects;
 mod unconfirmed_grants;
 
 use std::assert_matches;

@@ -191,7 +191,7 @@ impl Automatic {
             Err(fault) if self.masters.wait_answered.on_error(fault) => {
                 self.masters.reports.cannot_wait(connection, &fault.cause);
                 self.update(connection, State::on_wait_refused);
-                return Ok(Waited::Skipped);
+                return Ok(Waited::Skipped(None));
             }
             Err(fault) if is_wait_on_a_replica(fault) => connection.health.set_may_be_demoted(true),
             Err(_) => {}

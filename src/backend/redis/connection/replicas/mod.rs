@@ -133,7 +133,9 @@ impl Connection {
     ) -> Option<(WaitRequest, WaitResult)> {
         let required = self.replicas.confirming()?;
         let is_taken = wanted_key.is_some_and(|key| self.replicas.forecast.is_taken(key));
-        (!is_taken).then(|| self.prepare_wait(required, is_patient))
+        // A `WAIT` extends the timeouts on its connection, which delays replacing a dead one.
+        (!is_taken && !self.health.is_unresponsive())
+            .then(|| self.prepare_wait(required, is_patient))
     }
 
     /// Waits until every write that has been answered on this connection counts, or at least those before
@@ -151,7 +153,13 @@ impl Connection {
                 match self.wait(*required, early.take(), deadline).await? {
                     Waited::Confirmed => return Ok(Proof::Replica),
                     Waited::TooFew(cause) => return Err(self.unconfirmed(cause)),
-                    Waited::Skipped => {}
+                    // Other callers can keep getting ahead of this one.
+                    Waited::Skipped(Some(cause))
+                        if deadline.is_some_and(|it| it <= Instant::now()) =>
+                    {
+                        return Err(self.unconfirmed(cause));
+                    }
+                    Waited::Skipped(_) => {}
                 }
             },
         }

@@ -73,8 +73,9 @@ impl RequiredReplicas {
 pub(super) enum Waited {
     Confirmed,
     TooFew(TooFewReplicas),
-    /// The caller has to decide again whether it needs one.
-    Skipped,
+    /// The caller has to decide again whether it needs one. Holds the shortfall of the `WAIT` that it has
+    /// just missed, if that is why.
+    Skipped(Option<TooFewReplicas>),
 }
 
 pub(super) type Outcome = Result<Waited, Fault>;
@@ -126,7 +127,7 @@ impl Connection {
         });
         let outcome = result.map(|outcome| match outcome {
             // It may have spent its time behind a slow script, which has been answered since.
-            Ok(Err(fault)) if is_early && fault.is_timeout() => Ok(Waited::Skipped),
+            Ok(Err(fault)) if is_early && fault.is_timeout() => Ok(Waited::Skipped(None)),
             Ok(outcome) => outcome,
             Err(_) => Err((self.health).no_reply("the connection's tokio runtime has shut down")),
         });
@@ -291,10 +292,10 @@ async fn serve_callers(
         let sent = std::time::Instant::now();
         let outcome = connection.on_waited(connection.send_wait(required, &mut callers).await);
         // These asked before the replicas were known to be missing, and would double the stall (W3).
-        while matches!(outcome, Ok(Waited::TooFew(_)))
+        while let Ok(Waited::TooFew(cause)) = &outcome
             && let Ok(caller) = requests.try_recv()
         {
-            caller.tell(Ok(Waited::Skipped));
+            caller.tell(Ok(Waited::Skipped(Some(cause.clone()))));
         }
         last = Some(LastWait {
             answered: callers.len(),
