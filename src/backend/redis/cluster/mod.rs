@@ -72,6 +72,9 @@ pub(crate) struct Cluster {
     refresh_needed: Notify,
     /// Whether `connect` has succeeded, which shows that the announced addresses lead to Redis.
     has_connected: AtomicBool,
+    /// When the masters last answered as a witness, and when they were asked if they said yes. The lock is
+    /// held during a question.
+    last_answer: tokio::sync::Mutex<Option<(std::time::Instant, Option<std::time::Instant>)>>,
     this: Weak<Self>,
 }
 
@@ -127,6 +130,7 @@ impl Cluster {
             fault: Mutex::default(),
             refresh_needed: Notify::new(),
             has_connected: AtomicBool::new(false),
+            last_answer: tokio::sync::Mutex::default(),
             this: Weak::clone(this),
         })
     }

@@ -14,6 +14,7 @@ use crate::backend::redis::cluster::map::Address;
 use crate::backend::redis::cluster::members::Members;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::facts::info::Role;
+use crate::backend::redis::connection::replicas::state::VOUCHED_FOR;
 use crate::backend::redis::dial::endpoint::{Endpoint, Monitors};
 use crate::backend::redis::errors::class::{is_rejection, server_error};
 use crate::backend::redis::errors::server_error::ServerError;
@@ -102,10 +103,7 @@ impl Monitors for Shard {
         Box::pin(async move {
             let no = || Fault::no_reply(server, "fewer than half of the cluster's masters answer");
             let cluster = self.cluster.upgrade().ok_or_else(no)?;
-            // Nothing else tells us of changes to the masters that have none of our locks (N1).
-            let mut changes = cluster.changes();
-            cluster.refresh();
-            let _ = tokio::time::timeout(timeout, changes.changed()).await;
+            let asked = cluster.ask_masters(timeout).await;
             // A master that is importing its first slot is not in the map.
             let is_in_map = cluster
                 .topology
@@ -116,14 +114,34 @@ impl Monitors for Shard {
             if !is_in_map && !cluster.redirect_targets.lock().contains_key(&self.address) {
                 return Err(Fault::no_reply(server, "the cluster has replaced it"));
             }
-            let (asked, deadline) = (std::time::Instant::now(), Instant::now() + timeout);
-            let answers = cluster.masters().into_iter().map(|master| async move {
-                let role = async { master.open(deadline).await?.fetch_role(deadline).await };
-                matches!(role.await, Ok(Some(Role::Master)))
-            });
-            let is_agreed = half_agree(answers.collect()).await;
-            is_agreed.then_some(asked).ok_or_else(no)
+            asked.ok_or_else(no)
         })
+    }
+}
+
+impl Cluster {
+    /// Refreshes the map, and returns when the masters were asked if half of them still are masters.
+    /// One answer serves all masters that lack a replica.
+    async fn ask_masters(&self, timeout: Duration) -> Option<std::time::Instant> {
+        let needed = std::time::Instant::now();
+        let mut last = self.last_answer.lock().await;
+        if let Some((answered, asked)) = *last
+            && (needed <= answered || asked.is_some_and(|asked| needed < asked + VOUCHED_FOR))
+        {
+            return asked;
+        }
+        // Nothing else tells us of changes to the masters that have none of our locks (N1).
+        let mut changes = self.changes();
+        self.refresh();
+        let _ = tokio::time::timeout(timeout, changes.changed()).await;
+        let (asked, deadline) = (std::time::Instant::now(), Instant::now() + timeout);
+        let answers = self.masters().into_iter().map(|master| async move {
+            let role = async { master.open(deadline).await?.fetch_role(deadline).await };
+            matches!(role.await, Ok(Some(Role::Master)))
+        });
+        let asked = half_agree(answers.collect()).await.then_some(asked);
+        *last = Some((std::time::Instant::now(), asked));
+        asked
     }
 }
 

@@ -1,10 +1,11 @@
 //! The witness on a cluster, after masters that hold none of the locker's locks have changed.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use redlease::{LockGuard, Locker};
-use testkit::{Cluster, ClusterOptions, DEADLINE, Launch, Network, eventually, slot_of};
+use testkit::{Cluster, ClusterOptions, DEADLINE, Launch, Network, Server, eventually, slot_of};
+use tokio::time::sleep;
 
 use crate::replicas::failover::{TTL, builder, hold, locks, overlaps, rivals};
 use crate::replicas::{DAY, assert_unconfirmed};
@@ -108,4 +109,41 @@ async fn p1_the_other_masters_do_not_vouch_for_a_master_that_they_have_replaced(
     let holder = Locker::builder().ttl(DAY).cluster(&seeds).await.unwrap();
     let _guard = holder.mutex(&key).lock().await.unwrap();
     assert!(stale.mutex(&key).try_lock().await.unwrap().is_none());
+}
+
+#[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn six_masters_without_replicas_share_one_question_a_second() {
+    let mut cluster = Cluster::with(&ClusterOptions {
+        masters: 6,
+        replicas: 1,
+        ..ClusterOptions::default()
+    });
+    let keys: Vec<_> = (0..6).map(|master| cluster.key_at(master)).collect();
+    let locker = Locker::builder().ttl(DAY).cluster(cluster.urls()).await;
+    let locker = locker.unwrap();
+    cluster.nodes[6..].iter_mut().for_each(Server::kill);
+    let calls = |command| -> u64 { cluster.nodes[..6].iter().map(|it| it.calls(command)).sum() };
+    // Before Redis 7, subcommands are not counted separately.
+    let counts = || [calls("cluster|slots") + calls("cluster"), calls("hello")];
+    let lock_for = async |time: Duration| {
+        let began = Instant::now();
+        let keep_locking = async |(number, key): (u32, &String)| {
+            sleep(Duration::from_millis(160) * number).await;
+            while began.elapsed() < time {
+                locker.mutex(key).run(async |_| ()).await.unwrap();
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        join_all((0..).zip(&keys).map(keep_locking)).await;
+        began.elapsed()
+    };
+    lock_for(Duration::from_secs(2)).await;
+    let before = counts();
+    let time = lock_for(Duration::from_secs(10)).await;
+    for (before, after) in before.into_iter().zip(counts()) {
+        let sent = after - before;
+        println!("{sent} commands in {time:?}");
+        assert!((1..=6 * (time.as_secs() + 1)).contains(&sent));
+    }
 }

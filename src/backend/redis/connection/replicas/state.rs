@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 use crate::backend::redis::connection::facts::info::{MAX_INFO_AGE, Replicas};
 use crate::error::Fault;
 
-const VOUCHED_FOR: Duration = Duration::from_secs(1);
+pub(crate) const VOUCHED_FOR: Duration = Duration::from_secs(1);
 /// Asking opens connections, and the next callers are already waiting.
 const PAUSE_AFTER_NO: Duration = Duration::from_millis(200);
 /// Each `WAIT` that times out stalls its connection, but a replica that has caught up protects nothing
