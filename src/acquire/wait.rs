@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::backend::InGrace;
 use crate::backend::retry::RetryBudget;
-use crate::engine::report_outage;
+use crate::backend::{Access, InGrace};
+use crate::engine::LockerCore;
 use crate::error::{Error, Fault};
 use crate::telemetry::metrics::measurement::{Measurement, Problem};
 use crate::telemetry::metrics::record;
@@ -76,6 +76,7 @@ impl Wait {
     /// Returns when to retry after a fault, or an error about `key` if it is time to give up.
     pub(super) fn next_try(
         self,
+        core: &LockerCore,
         budget: &mut RetryBudget,
         fault: Fault,
         key: &Arc<str>,
@@ -87,7 +88,7 @@ impl Wait {
             return Err(fault.into_error(Some(key)));
         };
         if let Some(failing_for) = budget.failing_for() {
-            report_outage(&fault, failing_for);
+            core.on_outage(key, Access::Create, &fault, failing_for);
             if failing_for >= COUNT_OUTAGE_AFTER {
                 record(Measurement::Problem(Problem::Outage));
             }

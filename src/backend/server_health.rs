@@ -40,7 +40,7 @@ const MAX_REFUSAL_WARNINGS: usize = 3;
 /// What a request needs from a server. A server that can serve one kind of request can also serve
 /// the kinds before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::backend) enum Access {
+pub(crate) enum Access {
     Read,
     /// Changes or deletes a key. A server whose disk is failing refuses this.
     Update,

@@ -11,6 +11,7 @@
 mod close;
 mod held;
 mod in_flight;
+mod outages;
 mod release;
 mod reports;
 mod settings;
@@ -54,7 +55,7 @@ pub(crate) use crate::engine::release::exit::{CoreHandle, is_exiting};
 pub(crate) use crate::engine::release::exit_wait::ExitWaitGuard;
 pub(crate) use crate::engine::release::offered_votes::{OfferedVote, QuorumHeartbeat};
 pub(crate) use crate::engine::release::pipelined::PipelinedRelease;
-pub(crate) use crate::engine::reports::{GuardLifetime, report_handed_over, report_outage};
+pub(crate) use crate::engine::reports::{GuardLifetime, report_handed_over};
 pub(crate) use crate::engine::settings::Settings;
 
 /// The maximum number of watch and campaign requests in flight, which bounds how many can be ahead
@@ -92,6 +93,7 @@ pub(crate) struct LockerCore {
     shared_thread: OnceLock<ThreadId>,
     is_connected: AtomicBool,
     incidents: Incidents,
+    outages: Mutex<Vec<outages::Outage>>,
     #[cfg(feature = "metrics")]
     pub(crate) abandoned_waits: metrics::abandoned_waits::AbandonedWaits,
     /// Notified when the last handle is dropped.
@@ -129,6 +131,7 @@ impl LockerCore {
             shared_thread: OnceLock::new(),
             is_connected: AtomicBool::new(false),
             incidents: Incidents::default(),
+            outages: Mutex::default(),
             #[cfg(feature = "metrics")]
             abandoned_waits: metrics::abandoned_waits::AbandonedWaits::default(),
             stop: Notify::new(),

@@ -16,15 +16,9 @@ use crate::telemetry::events::{event, lease_event};
 use crate::telemetry::is_debug;
 use crate::telemetry::metrics::measurement::{HandoverPath, Measurement};
 use crate::telemetry::metrics::{self, record};
-use crate::telemetry::throttle::Throttle;
 use crate::util::abbreviate::Abbreviated;
 use crate::util::clock::{Clock, Moment};
-use crate::util::fork::PerProcess;
 
-/// An outage is reported once it has lasted this long.
-const LONG_OUTAGE: Duration = Duration::from_secs(1);
-/// The minimum time between two outage reports for the same server.
-const OUTAGE_REPORT_PAUSE: Duration = Duration::from_secs(10);
 /// How long to count additional locks affected by an incident before reporting the total.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of locks named in the summary of an incident.
@@ -154,46 +148,9 @@ impl LockerCore {
     }
 }
 
-/// Reports that a server has been unresponsive or refusing requests for the duration `silent`.
-pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
-    static SERVERS: PerProcess<Throttle<Arc<str>>> =
-        PerProcess::new(|| Throttle::every(OUTAGE_REPORT_PAUSE));
-    if silent < LONG_OUTAGE || !SERVERS.get().allows(Arc::clone(&fault.server)) {
-        return;
-    }
-    let fault = fault.clone();
-    if fault.is_unconfirmed() {
-        return event!(
-            warn,
-            "too_few_replicas",
-            server = %fault.server,
-            cause = %fault.cause,
-            "locks cannot be acquired or renewed because too few replicas confirm writes"
-        );
-    }
-    if fault.is_error_reply() {
-        return event!(
-            warn,
-            "writes_refused",
-            server = %fault.server,
-            cause = %fault.cause,
-            "redis is refusing writes; retrying"
-        );
-    }
-    event!(
-        warn,
-        "server_silent",
-        server = %fault.server,
-        cause = %fault.cause,
-        ?silent,
-        "redis is not responding; retrying"
-    );
-}
-
-/// Reports a renewal or check that failed. `silent` is how long the lease has had no reply.
-pub(super) fn report_failed_renewal(held: LeaseRef, fault: Fault, silent: Duration) {
+/// Reports a renewal or check that failed.
+pub(super) fn report_failed_renewal(held: LeaseRef, fault: Fault) {
     record(Measurement::NotRenewed);
-    report_outage(&fault, silent);
     lease_event!(
         debug,
         "renewal_failed",

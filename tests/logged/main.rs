@@ -10,6 +10,7 @@ mod different_masters;
 mod event_limits;
 mod failing_servers;
 mod fencing_counter;
+mod incidents;
 mod log_crate;
 mod long_names;
 mod no_pushes;

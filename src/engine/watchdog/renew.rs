@@ -17,7 +17,7 @@ use futures_util::StreamExt;
 use tokio::time;
 
 use crate::backend::retry::RetryBudget;
-use crate::backend::{Claim, LeaseRequest, LeaseStatus, Replies};
+use crate::backend::{Access, Claim, LeaseRequest, LeaseStatus, Replies};
 use crate::engine::LockerCore;
 use crate::engine::reports::{report_failed_renewal, report_renewed};
 use crate::error::{Error, Fault, Lost};
@@ -100,7 +100,11 @@ impl LockerCore {
                 .filter_map(|(index, reply)| Some((&leases[*index], reply.as_ref().err()?)));
             self.start_patient_renewals(failed, sent);
             for (index, reply) in ready {
+                let has_replied = reply.is_ok();
                 on_reply(&leases[index], reply);
+                if has_replied {
+                    self.on_reply(leases[index].claim.key.name(), Access::Update);
+                }
             }
         }
     }
@@ -112,6 +116,7 @@ impl LockerCore {
             }) => {
                 self.table.renewed(held, deadline, Requester::Watchdog);
                 report_renewed(held, latency);
+                self.on_lease(held.claim.key.name(), Access::Update);
             }
             Ok(LeaseStatus::Ours { deadline: None }) => self.table.checked(held, None),
             Ok(LeaseStatus::Lost(reason)) => self.lose(held, reason, Requester::Watchdog),
@@ -131,7 +136,8 @@ impl LockerCore {
     /// Records a failed renewal or check. The lease still remains valid until its deadline (P13).
     fn on_failure(&self, held: &LeaseRef, fault: Fault) {
         if let Some((held, silent)) = self.table.unanswered(held, fault.cause.clone()) {
-            report_failed_renewal(held, fault, silent);
+            self.on_outage(held.claim.key.name(), Access::Update, &fault, silent);
+            report_failed_renewal(held, fault);
         }
     }
 }

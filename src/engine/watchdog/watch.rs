@@ -22,9 +22,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::backend::Access;
 use crate::backend::reply::WatchReply;
 use crate::engine::LockerCore;
-use crate::engine::reports::report_outage;
 use crate::error::Fault;
 use crate::table::{Reading, Subscription, WatchedKey};
 use crate::types::holder::Holders;
@@ -80,6 +80,7 @@ impl LockerCore {
             let pause = match self.send_paced(self.read_once(entry, subscriptions)).await {
                 Ok(pause) => {
                     outage = None;
+                    self.on_reply(entry.key.name(), Access::Read);
                     pause
                 }
                 Err(fault) => {
@@ -90,7 +91,7 @@ impl LockerCore {
                     let pause = if fault.permanent {
                         CHECK_INTERVAL
                     } else {
-                        report_outage(&fault, failing_for);
+                        self.on_outage(entry.key.name(), Access::Read, &fault, failing_for);
                         backoff.next()
                     };
                     entry.publish(subscriptions, Reading::Failed { fault, failing_for });

@@ -37,10 +37,11 @@ use crate::backend::redis::cluster::shard::Shard;
 use crate::backend::redis::dial::endpoint::{Endpoint, with_same_tls};
 use crate::backend::redis::dial::lookups::Lookups;
 use crate::backend::redis::dial::settings::ConnectOptions;
+use crate::backend::redis::dial::succession::report_master_change;
 use crate::backend::redis::errors::failure::Redirection;
 use crate::backend::redis::pool::Connections;
 use crate::error::Fault;
-use crate::types::key::slot;
+use crate::types::key::{slot, tag_for_slot};
 use crate::util::panic::catch_panic;
 
 /// When connecting, how long to wait for the remaining servers after the first one has replied.
@@ -180,6 +181,12 @@ impl Cluster {
         }
     }
 
+    /// Returns `true` if the keys have the same last known owner.
+    pub(super) fn shares_server(&self, one: &str, other: &str) -> bool {
+        let slots = &self.topology.read().slots;
+        slots.owner(slot(one)) == slots.owner(slot(other))
+    }
+
     /// Returns the connections to each master.
     pub(super) fn masters(&self) -> Vec<Arc<Connections>> {
         self.topology.read().connections.clone()
@@ -259,12 +266,26 @@ impl Cluster {
             },
         );
         drop(topology);
+        self.report_replaced_masters(&before);
         // Dropping the old topology closes unused connections, so do that after releasing the lock.
         drop(before);
         let mut redirect_targets = self.redirect_targets.lock();
         redirect_targets.retain(|_, redirect_target| {
             redirect_target.last_used.elapsed() < MAX_REDIRECT_TARGET_IDLE
         });
+    }
+
+    /// Reports each master that has lost all of its slots since `before`.
+    fn report_replaced_masters(&self, before: &Topology) {
+        for (address, old) in before.slots.masters.iter().zip(&before.connections) {
+            let is_gone = self.topology.read().slots.position(address).is_none();
+            if is_gone
+                && let Some(slot) = before.slots.slot_of(address)
+                && let Ok(new) = self.owner_of(&tag_for_slot(slot).to_string())
+            {
+                report_master_change(Arc::clone(old.server()), Arc::clone(new.server()));
+            }
+        }
     }
 
     /// Closes all connections when we switch to another cluster. The new cluster may announce the

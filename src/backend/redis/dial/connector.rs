@@ -42,6 +42,7 @@ use crate::backend::redis::dial::scheme;
 use crate::backend::redis::dial::settings::{ConnectOptions, await_provider};
 use crate::backend::redis::dial::stream::Dialler;
 use crate::backend::redis::dial::subscribe::Subscriber;
+use crate::backend::redis::dial::succession::LastMaster;
 use crate::backend::redis::errors::class::{
     fault_of, is_login_refused, is_not_resp, is_permanent_connect_error,
 };
@@ -89,6 +90,7 @@ pub(crate) struct Connector {
     had_foreign_answer: AtomicBool,
     login_refusals: Arc<LoginRefusals>,
     inspector: Arc<Inspector>,
+    last_master: LastMaster,
     pub(super) masters: Arc<Masters>,
 }
 
@@ -136,6 +138,7 @@ impl Connector {
             options,
             hang_threshold: Mutex::default(),
             protocols: Protocols::default(),
+            last_master: LastMaster::default(),
             had_foreign_answer: AtomicBool::new(false),
             login_refusals: Arc::new(login_refusals),
         })
@@ -262,6 +265,10 @@ impl Connector {
         deadline: Instant,
     ) -> Result<Connection, Fault> {
         let connection = self.open_with_best_protocol(target, deadline).await?;
+        // Sentinels and clusters name their masters.
+        if self.endpoint.monitors().is_none() {
+            (self.last_master).on_connected(&target.server, &connection.info());
+        }
         if self.can_fail_over() {
             connection.ensure_master(deadline).await?;
         }

@@ -15,6 +15,7 @@ pub(super) mod scheme;
 pub(crate) mod settings;
 pub(super) mod stream;
 mod subscribe;
+pub(super) mod succession;
 #[cfg(test)]
 mod tests;
 mod witness;

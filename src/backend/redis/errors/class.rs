@@ -234,7 +234,7 @@ pub(crate) fn is_protocol_mismatch(fault: &Fault) -> bool {
 
 /// Returns the least demanding kind of request that would fail in the same way as one that needed
 /// `access`. The success of such a request shows that the problem is over.
-pub(in crate::backend) fn affected_access(fault: &Fault, access: Access) -> Access {
+pub(crate) fn affected_access(fault: &Fault, access: Access) -> Access {
     if !fault.permanent && !fault.is_error_reply() {
         return Access::Read;
     }

@@ -49,6 +49,7 @@ use crate::backend::fan_out::half_agree;
 use crate::backend::redis::dial::endpoint::{Endpoint, FoundServer, Monitors, with_same_tls};
 use crate::backend::redis::dial::lookups::Lookups;
 use crate::backend::redis::dial::settings::ConnectOptions;
+use crate::backend::redis::dial::succession::report_master_change;
 use crate::backend::redis::pool::Connections;
 use crate::backend::redis::sentinel::choice::{
     Action, Event, Master, MasterChoice, Reply, RoundKind,
@@ -125,7 +126,9 @@ impl Sentinels {
             match action {
                 Action::StartRound => self.hint.notify_one(),
                 Action::CloseConnections => self.abandon_old_master(),
-                Action::LogSwitch { from, to } => report_switch(Arc::clone(from), Arc::clone(to)),
+                Action::LogSwitch { from, to } => {
+                    report_master_change(Arc::clone(from), Arc::clone(to))
+                }
                 Action::LogStaleMaster { kept, named } => {
                     report_stale_master(Arc::clone(kept), Arc::clone(named));
                 }
@@ -193,10 +196,6 @@ impl Sentinels {
             connections.abandon_old_server();
         }
     }
-}
-
-fn report_switch(from: Arc<str>, to: Arc<str>) {
-    event!(info, "master_changed", %from, %to, "the sentinels name another master");
 }
 
 fn report_stale_master(server: Arc<str>, named: Arc<str>) {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use redis::Pipeline;
 use tokio::runtime::Handle;
 
+use crate::backend::redis::router::Router;
 use crate::backend::redis::server::Server;
 use crate::backend::reply::{Committed, MultiKeyReply, WatchReply};
 use crate::backend::{
@@ -52,6 +53,13 @@ impl Backend for Server {
         match claim.kind.demand() {
             None => Box::pin(self.acquire_mutex(claim, fences, timeout)),
             Some(demand) => Box::pin(self.acquire_shared(claim, demand, fences, timeout)),
+        }
+    }
+
+    fn shares_server(&self, one: &str, other: &str) -> bool {
+        match &self.router {
+            Router::One(_) => true,
+            Router::Cluster(cluster) => cluster.shares_server(one, other),
         }
     }
 

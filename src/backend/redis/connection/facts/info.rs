@@ -38,6 +38,8 @@ pub(crate) struct ServerInfo {
     pub(crate) has_portless_replica: bool,
     /// Whether the server has sent its data to a replica or a backup, or has been a replica itself.
     pub(crate) has_replicated: bool,
+    /// Whether the server has been a replica since it started.
+    pub(crate) was_replica: bool,
     /// Whether an idle server leaves a replica's acknowledgement until its next tick, as Redis 8.6 and later
     /// do with `io-threads`.
     pub(crate) defers_acknowledgements: bool,
@@ -151,6 +153,11 @@ impl ServerInfo {
             has_portless_replica: replica_lines(info)
                 .any(|line| !has_port(&line) && is_online(&line, info)),
             has_replicated: evidence_of_replica.into_iter().any(is_positive),
+            // Since Redis 7, the second offset can also come from a snapshot.
+            was_replica: info
+                .get("total_net_repl_input_bytes")
+                .or(info.get("second_repl_offset"))
+                > Some(0_i64),
             defers_acknowledgements: is_positive("io_threads_active")
                 && text("redis_version").is_some_and(|version| threads_defer(&version)),
             has_other_time: info
