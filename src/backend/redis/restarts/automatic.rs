@@ -38,8 +38,8 @@ const SWITCHOVER_GRACE: Duration = Duration::from_secs(4);
 const YOUNG: Duration = Duration::from_secs(10);
 /// Replaces [`YOUNG`] if we have seen another process at the address, so that this is no first start.
 const YOUNG_AFTER_RESTART: Duration = Duration::from_secs(60);
-/// A server without a `run_id` can look new on every connection, and a proxy can close each of them during
-/// its grace period. After this many periods in a row, we let requests through.
+/// A server that hides its `run_id` or its uptime can look new on every connection, and a proxy can close
+/// each of them during its grace period. After this many periods in a row, we let requests through.
 const MAX_PERIODS_IN_A_ROW: u32 = 3;
 /// Addresses come and go, as in Kubernetes. Forgetting one only makes its server look new to us.
 const MAX_ADDRESSES: usize = 1024;
@@ -192,10 +192,11 @@ impl Start {
     /// Returns `true` if the server that has just reported `info` has not restarted since this start.
     fn is_same(&self, info: &ServerInfo, had_outage: bool, now: Instant) -> bool {
         match (&info.run_id, info.uptime) {
-            (Some(_), _) => info.run_id == self.run_id,
+            (Some(_), Some(_)) => info.run_id == self.run_id,
             // A period that has not begun covers another restart too.
             _ if self.usable_since.is_none() => true,
             _ if self.recent_periods(now) >= MAX_PERIODS_IN_A_ROW => true,
+            (Some(_), None) => info.run_id == self.run_id,
             // Both uptimes are rounded.
             (None, Some(uptime)) => {
                 let growth = uptime.saturating_sub(self.uptime.unwrap_or(0));
@@ -257,11 +258,12 @@ mod tests {
 
     #[test]
     fn a_server_that_always_looks_new_gets_three_periods_in_a_row() {
-        for uptime in [None, Some(0)] {
+        for (has_id, uptime) in [(false, None), (false, Some(0)), (true, None)] {
             let (mut address, start) = (Address::default(), Instant::now());
             let is_paused = [0, 2, 4, 6, 7, 8].map(|second| {
                 let now = start + Duration::from_secs(second);
                 let info = ServerInfo {
+                    run_id: has_id.then(|| second.to_string()),
                     uptime,
                     ..ServerInfo::default()
                 };
