@@ -104,7 +104,23 @@ async fn p14_a_replica_that_stalls_during_the_first_probe_is_awaited_soon() {
     assert!(is_awaited(&locker, &link).await);
 }
 
-/// Redis 8.6 and later leave a replica's acknowledgement until their next tick.
+/// With `io-threads`, Redis 8.6 and later leave a replica's acknowledgement until their next tick.
+#[tokio::test]
+async fn p14_the_first_probe_keeps_the_server_awake() {
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    link.answer("INFO", "ERR unknown command 'INFO'");
+    link.replace("WAIT", &["BLPOP", "never", "0"]);
+    link.record_requests();
+    let _connecting = tokio::spawn(Locker::connect(link.url()));
+    // Any `WAIT` gets up to nine pings after its timeout.
+    eventually("pings are sent while the probe waits", || {
+        let requests = link.requests_from("WAIT");
+        requests.iter().filter(|it| *it == "PING").count() > 15
+    })
+    .await;
+}
+
 #[tokio::test]
 #[ignore = "extended: needs a prompt machine"]
 async fn p14_every_new_locker_finds_the_replica_of_a_quiet_server_with_io_threads() {
