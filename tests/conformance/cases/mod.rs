@@ -119,20 +119,41 @@ one_holder! {
     [
         tcp
         tcp_resp2
-        unix_socket
         #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
         tls
         memory
         quorum
         sentinel
+        cluster
+    ]
+}
+
+// These only differ from a store above in their transport. That can affect how each runtime connects and
+// disconnects, how a reply is parsed, and whether a push arrives.
+suite! {
+    transports: Mutex
+    [
+        unix_socket
         sentinel_resp2
         #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
         sentinel_tls
-        cluster
         cluster_resp2
         #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
         cluster_tls
     ]
+    {
+        one_holder::a_guard_excludes_others_until_its_release
+        one_holder::a_dropped_guard_frees_the_key
+        one_holder::a_waiter_gets_the_lock
+        one_holder::waiters_exclude_each_other
+        one_holder::a_guard_outlives_its_ttl
+        one_holder::force_release_is_a_loss
+        one_holder::holder_returns_the_value_owner_and_ttl
+        one_holder::a_cancelled_wait_leaves_nothing
+        one_holder::close_ends_guards_and_waiters_and_refuses_new_calls
+        watch::a_watch_reports_each_holder_promptly
+        campaign::blocking_candidates_lead_one_after_another
+    }
 }
 
 // The scripts behave the same regardless of how the server is reached.
