@@ -5,14 +5,14 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 3 * * 1"
+    - cron: "17 3 * * *"
   workflow_dispatch:
 
 permissions:
   contents: read
 
 jobs:
-  # Lists the commands to run: `.ci/run` for every change, and each step of `.ci/full` weekly or on request.
+  # Lists the commands to run: each step of `.ci/run` for every change, and of `.ci/full` nightly or on request.
   plan:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
@@ -27,9 +27,8 @@ jobs:
         env:
           FULL: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
         run: |
-          steps=
-          if [ "$FULL" = true ]; then steps=$(.ci/full --list); fi
-          commands=$(jq -cn --arg steps "$steps" '[".ci/run", ".ci/full " + ($steps | split("\n")[])]')
+          list() { "$1" --list | sed "s|^|$1 |"; }
+          commands=$({ list .ci/run && if [ "$FULL" = true ]; then list .ci/full; fi; } | jq -cRn '[inputs]')
           echo "commands=$commands" >>"$GITHUB_OUTPUT"
 
   check:
@@ -60,7 +59,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           shared-key: check
-          save-if: ${{ matrix.command == '.ci/run' && github.ref == 'refs/heads/main' }}
+          save-if: ${{ matrix.command == '.ci/run default' && github.ref == 'refs/heads/main' }}
       - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-version: 2.9.0-0

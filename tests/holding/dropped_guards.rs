@@ -137,7 +137,7 @@ async fn p10_other_leases_survive_many_tasks_cancelling_calls() {
 
 /// If a request had to wait for capacity on the connection, its cleanup could overtake it.
 #[tokio::test]
-#[ignore = "extended: scale test"]
+#[ignore = "extended: scale test, but no other test covers this"]
 async fn p10_a_connection_accepts_any_number_of_requests_at_their_first_poll() {
     const CALLS: usize = 5_000;
     let server = Server::start();

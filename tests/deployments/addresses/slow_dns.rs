@@ -41,7 +41,7 @@ fn p13_a_lease_with_the_default_ttl_survives_a_closed_connection() {
 }
 
 #[test]
-#[ignore = "extended: needs a prompt machine"]
+#[ignore = "extended: needs a prompt machine, but no other test covers this"]
 fn p1_a_locker_follows_a_sentinel_failover() {
     run_with_slow_dns("sentinel");
 }

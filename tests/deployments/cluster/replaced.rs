@@ -237,7 +237,7 @@ async fn moving_all_slots_to_a_new_master_is_followed_without_the_seed() {
 /// The third master has to reply within the 500 ms that a refresh waits for it. If no master does,
 /// a single seed is enough to make the locker switch, as the guide says.
 #[tokio::test]
-#[ignore = "extended: needs a prompt machine"]
+#[ignore = "extended: needs a prompt machine, but no other test covers this"]
 async fn p1_one_stale_seed_does_not_lead_away_from_a_cluster_that_still_replies() {
     let (cluster, other) = (masters(3), masters(1));
     let stale = Proxy::in_front_of(cluster.nodes[2].port);

@@ -149,7 +149,7 @@ async fn p15_a_lease_that_a_snapshot_brings_back_is_not_adopted_again() {
 }
 
 #[tokio::test]
-#[ignore = "extended: needs a prompt machine"]
+#[ignore = "extended: needs a prompt machine, but no other test covers this"]
 async fn p15_a_grant_from_a_restored_queue_yields_no_guard_and_is_cleaned_up() {
     let mut server = Server::start();
     let proxy = seemingly_old(&server);

@@ -268,7 +268,7 @@ async fn until_failover_is_reported(locker: &Locker, end: Instant) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "extended: needs a prompt machine"]
+#[ignore = "extended: needs a prompt machine, but no other test covers this"]
 async fn p1_no_acquire_release_or_commit_reaches_the_old_master_during_a_failover() {
     let set = sentinels_without_timeouts();
     let builder = builder().command_timeout(DEADLINE);
