@@ -9,7 +9,6 @@ use clap::error::ErrorKind;
 use clap::{Command, CommandFactory, Parser};
 
 use crate::command_line::manual::Manual;
-use crate::command_line::redirection::SHELL;
 use crate::command_line::{duration, stray_characters, usage};
 use crate::connecting::redis_options::RedisOptions;
 use crate::exit::{Failure, USAGE, print_diagnostic};
@@ -409,7 +408,7 @@ impl Run {
     /// Returns the program to run, followed by its arguments.
     pub(crate) fn words(&self) -> Vec<OsString> {
         match &self.line {
-            Some(line) => vec![SHELL.into(), "-c".into(), line.clone()],
+            Some(line) => vec!["/bin/sh".into(), "-c".into(), line.clone()],
             None => self.command.clone(),
         }
     }

@@ -80,9 +80,7 @@ impl Run {
         // Our parent may have blocked signals. We would then miss `SIGCHLD` and the signals that we
         // should forward.
         signals::unblock_all().map_err(cannot_catch)?;
-        if let Some(line) = &self.line {
-            redirection::check(line)?;
-        }
+        redirection::check(&self.words())?;
         let guard = tokio::select! {
             guard = self.acquire(&client) => guard?,
             signal = signals.next() => return Ok(Exit::Signal(signal.as_raw())),

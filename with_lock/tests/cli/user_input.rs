@@ -432,7 +432,11 @@ fn p1_a_redirection_of_bash_never_runs_the_job_in_the_background() {
             assert_eq!(end.code, Some(0), "{end:?}");
         } else {
             assert_eq!(end.stdout, "", "{line}");
-            check(&end, 64, ">FILE 2>&1");
+            check(
+                &end,
+                64,
+                ">FILE 2>&1 for &>FILE, and >>FILE 2>&1 for &>>FILE",
+            );
         }
     }
     for line in [
@@ -444,5 +448,48 @@ fn p1_a_redirection_of_bash_never_runs_the_job_in_the_background() {
     ] {
         let end = end_with(line);
         assert_eq!((end.code, &*end.stderr), (Some(0), ""), "{line}");
+    }
+}
+
+#[test]
+fn p1_a_shell_that_the_command_names_is_asked_about_its_line() {
+    let server = Server::start();
+    if end_of(&mut shell(&server, "command -v dash")).code != Some(0) {
+        return testkit::report_skip("dash is not installed");
+    }
+    let link = "for shell in dash bash; do \
+                mkdir is_$shell && ln -s \"$(command -v $shell)\" is_$shell/sh; done";
+    assert_eq!(end_of(&mut shell(&server, link)).code, Some(0));
+    fs::write(server.folder().join("script"), "").unwrap();
+    let end_with = |command: &str, line: &str| {
+        let mut command = with_lock(&server, &format!("job -- {command}"));
+        end_of(command.arg(line).current_dir(server.folder()))
+    };
+    for command in [
+        "dash -c",
+        "is_dash/sh -c",
+        "is_dash/sh -ec",
+        "dash -ce",
+        "dash -c -e",
+        "dash -e +x -c --",
+        "dash -eo nounset -c",
+        "dash -co nounset",
+    ] {
+        let end = end_with(command, "echo ran &>log");
+        assert_eq!(end.stdout, "", "{command}");
+        check(&end, 64, "sh does not know &>");
+    }
+    for (command, line) in [
+        ("bash -c", "echo ran &>log"),
+        ("is_bash/sh -c", "echo ran &>log"),
+        ("dash -c", "echo '&>' \"&>\""),
+        // These lines are only arguments.
+        ("dash -c true", "echo ran &>log"),
+        ("dash script -c", "echo ran &>log"),
+        ("dash -o noclobber script", "echo ran &>log"),
+        ("echo dash -c", "echo ran &>log"),
+    ] {
+        let end = end_with(command, line);
+        assert_eq!((end.code, &*end.stderr), (Some(0), ""), "{command}");
     }
 }
