@@ -1,5 +1,5 @@
 //! Detects characters that end up in a value by accident, such as a byte order mark from an editor,
-//! a CRLF line ending, or literal quotes from an env file.
+//! a CRLF line ending, or literal quotes or a comment from an env file.
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const QUOTES: [char; 7] = ['"', '\'', '`', '“', '”', '‘', '’'];
@@ -23,10 +23,14 @@ pub(crate) fn describe_flaw(text: &str) -> Option<&'static str> {
 
 /// Describes the stray characters that an env file can add to a key.
 pub(crate) fn describe_key_flaw(key: &str) -> Option<&'static str> {
+    let spaced = key.replace(char::is_whitespace, " ");
     if key.contains('\r') {
         Some("has a carriage return")
     } else if key.trim() != key {
         Some("has whitespace around it")
+    } else if spaced.contains(" #") || spaced.contains("# ") {
+        // systemd and Docker keep the comment in `JOB=report # nightly`, whereas a shell drops it.
+        Some("has whitespace next to #")
     } else {
         // An env file does not put a line feed in the middle of a value.
         let flaw = describe_flaw(&key.replace('\n', ""));

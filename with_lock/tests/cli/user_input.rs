@@ -387,6 +387,9 @@ fn p1_a_run_refuses_a_key_that_an_env_file_has_damaged() {
         (" job", "has whitespace around it"),
         ("job\t", "has whitespace around it"),
         ("job\n", "has whitespace around it"),
+        ("lock:report # nightly", "has whitespace next to #"),
+        ("lock:report\t#nightly:42", "has whitespace next to #"),
+        ("lock:issue#7# nightly", "has whitespace next to #"),
     ] {
         let option = format!("--key={key}");
         for word in [key, &option] {
@@ -401,6 +404,8 @@ fn p1_a_run_refuses_a_key_that_an_env_file_has_damaged() {
     }
     for key in [
         "nightly job",
+        "lock:issue#7",
+        "nightly job#7",
         "o'brien",
         "say \"when\"",
         r#"lock:{"a":"b","c":1}"#,
