@@ -138,13 +138,13 @@ pub(crate) struct Run {
     pub(crate) replicas: Option<u32>,
 
     /// Do not lock on a server that has been up for less than this. Set it to the longest --ttl
-    /// plus --grace in use. By default, a server that has just started is awaited for 2s, and 0
-    /// turns that off
+    /// plus --grace in use. By default, a server that has just started is awaited for 2s, or 4s
+    /// on a cluster, and 0 turns that off
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) restart_grace: Option<Duration>,
 
-    /// Lock on a server whose maxmemory-policy is volatile-ttl or random, although it evicts held locks
-    /// when its memory is full
+    /// Lock on a server whose maxmemory-policy is not noeviction, LRU, LFU or LRM, although it evicts
+    /// held locks when its memory is full
     #[arg(long)]
     pub(crate) allow_eviction: bool,
 

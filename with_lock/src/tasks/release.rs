@@ -93,7 +93,8 @@ impl Release {
         if self.hold_end > self.lease_end {
             ttl + TOLERANCE >= self.hold_left()
         } else {
-            ttl <= self.hold_left() + TOLERANCE
+            // A release without a hold deletes the key, so a short TTL is just the end of the lease.
+            !self.hold_left().is_zero() && ttl <= self.hold_left() + TOLERANCE
         }
     }
 }
@@ -145,6 +146,9 @@ impl Run {
     fn describe_failure(&self, cause: &str, release: &Release) -> String {
         if release.hold_left() > release.lease_left() {
             return join_sentences(cause, HOLD_AT_RISK);
+        }
+        if release.lease_left().is_zero() {
+            return join_sentences(cause, "the lease has ended");
         }
         let expiry = self.lease().length();
         let outcome = format!("the lock may still be held, but expires within {expiry:?}");

@@ -65,6 +65,14 @@ fn the_documented_options_match_the_help() {
 }
 
 #[test]
+fn the_help_describes_the_default_protections() {
+    let help = Vec::from_iter(help("--help").split_whitespace().map(str::to_owned)).join(" ");
+    for words in ["not noeviction, LRU, LFU or LRM", "2s, or 4s on a cluster"] {
+        assert!(help.contains(words), "--help should say {words:?}");
+    }
+}
+
+#[test]
 fn the_documented_exit_statuses_match_the_help() {
     let help = help("--help");
     let (_, table) = help

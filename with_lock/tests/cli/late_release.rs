@@ -96,12 +96,25 @@ fn a_hold_that_an_empty_restart_has_lost_is_not_promised() {
 
 #[test]
 fn retrying_ends_with_the_lease() {
-    let mut server = Server::start();
-    let mut running = start(&mut with_lock(&server, "--ttl 6s --grace 1s"));
-    server.kill();
-    end_job_in_outage(&mut running);
-    let stderr = assert_job_status(running);
-    assert!(stderr.contains("expires within 7s"), "{stderr}");
+    // Reads still work, and show the key until it expires.
+    let refuse_writes = |server: &mut Server| ask(server, "CONFIG SET min-replicas-to-write 1");
+    let outages: [(_, fn(&mut Server)); 2] = [
+        (Some(Server::start()), Server::kill),
+        (Server::with_min_replicas_check(), refuse_writes),
+    ];
+    thread::scope(|scope| {
+        for (server, begin_outage) in outages {
+            let Some(mut server) = server else { continue };
+            scope.spawn(move || {
+                let mut running = start(&mut with_lock(&server, "--ttl 6s --grace 1s"));
+                begin_outage(&mut server);
+                end_job_in_outage(&mut running);
+                let stderr = assert_job_status(running);
+                let expected = "the release was not confirmed. The lease has ended\n";
+                assert!(stderr.ends_with(expected), "{stderr}");
+            });
+        }
+    });
 }
 
 #[test]
