@@ -53,6 +53,11 @@ const RUST_ADVICE: &[(&str, &str)] = &[
     ("pass the content of a file with", "use a file with"),
     ("-----`, not its name", "-----`"),
     ("with `allow_eviction`", "with --allow-eviction"),
+    ("by setting wait_for_replicas to 0", "with --replicas 0"),
+    (
+        "add +info to the user's ACL rule",
+        "add +info to the user's ACL rule, or accept that with --allow-eviction",
+    ),
     ("ttl must be", "--ttl must be"),
     (": ttl is ", ": --ttl is "),
     ("hold_at_least must", "--hold-at-least must"),

@@ -144,7 +144,7 @@ pub(crate) struct Run {
     pub(crate) restart_grace: Option<Duration>,
 
     /// Lock on a server whose maxmemory-policy is not noeviction, LRU, LFU or LRM, although it evicts
-    /// held locks when its memory is full
+    /// held locks when its memory is full. Also hides the warning that Redis refuses INFO
     #[arg(long)]
     pub(crate) allow_eviction: bool,
 
@@ -334,11 +334,14 @@ impl Task {
             Self::Release(release) => (&*release.key, release.verbose),
             Self::Manual(_) | Self::Print(_) => return,
         };
-        if is_verbose {
-            Warnings::All.show();
-        } else {
-            Warnings::AboutExclusion.show();
-        }
+        let warnings = match self {
+            _ if is_verbose => Warnings::All,
+            Self::Run(run) => Warnings::ForRun {
+                allows_eviction: run.allow_eviction || run.redis.allows_eviction(),
+            },
+            _ => Warnings::ForSubcommand,
+        };
+        warnings.show();
         if let Self::Run(run) = self
             && run.line.is_none()
             && let Some(word) = run.key.word()

@@ -146,19 +146,30 @@ impl RedisOptions {
         self.locker(builder, &self.urls()?)
     }
 
-    /// Returns the `restart_grace` that the URLs set. The library rejects one that is invalid, or that
-    /// differs between them.
+    /// Returns the `restart_grace` that the URLs set.
     pub(crate) fn restart_grace(&self) -> Option<Duration> {
+        duration::parse(&self.url_setting("restartgrace")?).ok()
+    }
+
+    /// Returns whether the URLs turn `allow_eviction` on.
+    pub(crate) fn allows_eviction(&self) -> bool {
+        let value = self.url_setting("alloweviction").unwrap_or_default();
+        matches!(&*value.trim().to_lowercase(), "true" | "yes" | "on" | "1")
+    }
+
+    /// Returns the value that the URLs give to a setting. The library rejects one that is invalid, or
+    /// that differs between them.
+    fn url_setting(&self, letters: &str) -> Option<String> {
         let urls = self.urls().ok()?;
         urls.iter().chain(&self.sentinel).find_map(|url| {
             // redis-rs cannot parse a deployment's URL as a whole.
             let (_, query) = url.split_once('?')?;
             let url = parse_redis_url(&format!("redis://host?{query}"))?;
             let (_, value) = url.query_pairs().find(|(name, _)| {
-                let letters = name.replace(|c: char| !c.is_ascii_alphanumeric(), "");
-                letters.eq_ignore_ascii_case("restartgrace")
+                let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "");
+                name.eq_ignore_ascii_case(letters)
             })?;
-            duration::parse(&value).ok()
+            Some(value.into_owned())
         })
     }
 

@@ -12,11 +12,9 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::exit::{in_command_line_terms, print_diagnostic};
 
-/// The warnings that put mutual exclusion or the order of fencing tokens at risk. They are shown even
-/// without `--verbose`.
-const EXCLUSION_WARNINGS: [&str; 7] = [
-    "cannot_check_server",
-    "cannot_wait_for_replicas",
+/// The warnings that put mutual exclusion or the order of fencing tokens at risk. Every task shows
+/// them, even without `--verbose`.
+const EXCLUSION_WARNINGS: [&str; 5] = [
     "clocks_differ",
     "different_masters",
     "eviction_possible",
@@ -35,10 +33,15 @@ pub(crate) fn new_servers() -> watch::Receiver<()> {
 }
 
 /// Which warnings to show.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(crate) enum Warnings {
     All,
-    AboutExclusion,
+    /// A subcommand acquires no lock, so it does not matter whether a protection is off.
+    ForSubcommand,
+    /// A run also shows that a protection is off, unless the user has accepted that.
+    ForRun {
+        allows_eviction: bool,
+    },
 }
 
 impl Warnings {
@@ -46,14 +49,21 @@ impl Warnings {
         // This only fails if a subscriber is already installed.
         let _ = tracing::subscriber::set_global_default(self);
     }
+
+    fn includes(self, name: &str) -> bool {
+        match (self, name) {
+            (Self::All, _) | (Self::ForRun { .. }, "cannot_wait_for_replicas") => true,
+            (Self::ForRun { allows_eviction }, "cannot_check_server") => !allows_eviction,
+            _ => EXCLUSION_WARNINGS.contains(&name),
+        }
+    }
 }
 
 impl Subscriber for Warnings {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let is_warning = metadata.is_event() && *metadata.level() <= Level::WARN;
-        let is_wanted = *self == Self::All || EXCLUSION_WARNINGS.contains(&metadata.name());
         metadata.target() == "redlease"
-            && ((is_warning && is_wanted) || metadata.name() == NEW_SERVER)
+            && ((is_warning && self.includes(metadata.name())) || metadata.name() == NEW_SERVER)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {

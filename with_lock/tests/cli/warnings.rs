@@ -1,6 +1,6 @@
 //! Warnings from the library, and runs that would deadlock on their own lock.
 
-use testkit::{MASTER, Proxy, Sentinels, Server, Servers};
+use testkit::{MASTER, NO_GRACE, Proxy, Replicated, Sentinels, Server, Servers};
 
 use crate::common::{PROGRAM, ask, end_of, keys_left, run, with_lock};
 use crate::failures::check;
@@ -14,12 +14,44 @@ fn a_server_that_evicts_is_always_warned_about() {
 }
 
 #[test]
-fn a_user_without_info_is_always_warned_about() {
+fn a_run_warns_about_a_user_without_info_unless_eviction_is_allowed() {
     let server = Server::start();
-    let link = Proxy::in_front_of(server.port);
-    link.answer("INFO", "NOPERM this user may not run the 'info' command");
-    let end = run(&server, &format!("--url {} job", link.url()), "true");
-    check(&end, 0, "add +info");
+    server.add_user("ann", &["~*", "&*", "+@all", "-info"]);
+    let url = format!("redis://ann:pw@127.0.0.1:{}", server.port);
+    let end_with = |query: &str, line: &str| {
+        end_of(with_lock(&server, line).env("REDIS_URL", format!("{url}{query}")))
+    };
+    for query in ["", "?allow_eviction=false"] {
+        let end = end_with(query, "job -- true");
+        check(&end, 0, "ACL rule, or accept that with --allow-eviction");
+    }
+    for (query, line) in [
+        ("", "--allow-eviction job -- true"),
+        ("?allow_eviction=true", "job -- true"),
+        ("?Allow-Eviction=YES", "job -- true"),
+        ("", "status job"),
+        ("", "list"),
+        ("", "release --force job"),
+    ] {
+        let end = end_with(query, line);
+        assert_eq!((end.code, &*end.stderr), (Some(0), ""), "{query} {line}");
+    }
+    let end = end_with("", "--verbose --allow-eviction job -- true");
+    assert!(end.stderr.contains("add +info"), "{end:?}");
+}
+
+#[test]
+fn a_run_warns_that_it_cannot_wait_for_a_replica_unless_that_is_turned_off() {
+    let pair = Replicated::start(1);
+    let master = &pair.servers[0];
+    master.add_user("ann", &["~*", "&*", "+@all", "-wait"]);
+    let url = format!("redis://ann:pw@127.0.0.1:{}{NO_GRACE}", master.port);
+    let end_with = |line| end_of(with_lock(master, line).env("REDIS_URL", &url));
+    check(&end_with("job -- true"), 0, "accept that with --replicas 0");
+    for line in ["--replicas 0 job -- true", "status job"] {
+        let end = end_with(line);
+        assert_eq!((end.code, &*end.stderr), (Some(0), ""), "{line}");
+    }
 }
 
 #[test]
