@@ -2,21 +2,27 @@
 //!
 //! Only the release stores `--hold-at-least`, and without it the lock stays taken for the rest of a
 //! lease that includes `--grace`. The library retries a failed release in the background, so the
-//! process only has to stay until it has arrived.
+//! process only has to stay until it has arrived. If a restart has lost the key, [`Cover`] stores the
+//! hold again.
 
 use std::time::Duration;
 
 use redlease::{Error, Lock, LockGuard};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::command_line::arguments::Run;
 use crate::exit::{join_sentences, print_diagnostic, with_causes};
 use crate::output::report;
 use crate::system::signals::Signals;
+use crate::tasks::cover::Cover;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How far a key's TTL may be from the rest of the hold, because of the time that requests take.
 const TOLERANCE: Duration = Duration::from_secs(1);
+/// A release that takes longer than this may have been repeated during an outage.
+const SLOW_RELEASE: Duration = Duration::from_millis(250);
+/// How long a run that has been told to terminate still looks after its hold.
+const LAST_ATTEMPT: Duration = Duration::from_secs(1);
 
 const HOLD_AT_RISK: &str =
     "another run may get the lock before --hold-at-least has elapsed, and repeat the job";
@@ -31,11 +37,13 @@ pub(crate) struct Release {
     /// When `--hold-at-least` elapses.
     hold_end: Instant,
     outcome: Result<(), Error>,
+    was_slow: bool,
 }
 
-/// What became of a release that failed at first.
+/// What became of a release that failed at first, or whose hold was in doubt.
 enum LateOutcome {
     Arrived,
+    HoldRestored,
     /// The key is gone, although it should have stayed for the rest of the hold.
     HoldLost,
     Unknown,
@@ -43,12 +51,14 @@ enum LateOutcome {
 
 impl Release {
     pub(crate) async fn attempt(lock: Lock, guard: LockGuard, hold_end: Instant) -> Self {
+        let start = Instant::now();
         Self {
             lock,
             value: guard.value().to_owned(),
-            lease_end: Instant::now() + guard.remaining(),
+            lease_end: start + guard.remaining(),
             hold_end,
             outcome: guard.unlock().await,
+            was_slow: start.elapsed() > SLOW_RELEASE,
         }
     }
 
@@ -71,7 +81,7 @@ impl Release {
     /// `Locker::close` would keep waiting for a minority of a quorum that is down, and does not tell
     /// whether the key was still there to store the hold.
     async fn arrival(&self) -> LateOutcome {
-        loop {
+        while self.loss().is_none() {
             match self.lock.holders().await {
                 Ok(found) => {
                     let mut holders = found.holders.iter();
@@ -86,6 +96,7 @@ impl Release {
             }
             sleep(POLL_INTERVAL).await;
         }
+        LateOutcome::HoldLost
     }
 
     /// Returns whether `ttl` is the rest of the hold, rather than the rest of the lease.
@@ -102,29 +113,50 @@ impl Release {
 impl Run {
     /// Reports the outcome of `release`, except for a loss. If Redis is unavailable, this waits for it
     /// until the lease ends or one of `signals` asks us to terminate. `None` means that one already has.
-    pub(crate) async fn finish_release(&self, release: Release, signals: Option<&mut Signals>) {
-        let error = match &release.outcome {
+    pub(crate) async fn finish_release(
+        &self,
+        release: Release,
+        mut cover: Cover<'_>,
+        signals: Option<&mut Signals>,
+    ) {
+        let has_lease = !release.lease_left().is_zero();
+        // A job that a loss has interrupted has no hold, so that another run can complete it.
+        let has_hold = has_lease && release.hold_left() > TOLERANCE;
+        match &release.outcome {
+            // A repeated release also succeeds if the key is gone, and can do so before the report of
+            // a new server has arrived.
+            Ok(()) if has_hold && (release.was_slow || cover.suspects_restart()) => {}
             Ok(()) => return self.log_verbose(|| self.describe_release(&release)),
+            Err(Error::Lost(_)) if has_hold => {}
             Err(Error::Lost(_)) => return,
-            Err(error) => error,
+            Err(error @ Error::Unavailable { .. }) if has_lease && signals.is_some() => {
+                let limit = report::rounded(release.lease_left());
+                let notice = format!("retrying the release for up to {limit}");
+                print_diagnostic(join_sentences(&with_causes(error), &notice));
+            }
+            Err(error) => {
+                return print_diagnostic(self.describe_failure(&with_causes(error), &release));
+            }
+        }
+        let settling = async {
+            let restoring = cover.restore_hold(release.hold_end);
+            match timeout_at(release.lease_end, release.arrival()).await {
+                Ok(LateOutcome::HoldLost) if restoring.await.is_some() => LateOutcome::HoldRestored,
+                outcome => outcome.unwrap_or(LateOutcome::Unknown),
+            }
         };
-        let cause = with_causes(error);
-        let may_arrive =
-            matches!(error, Error::Unavailable { .. }) && !release.lease_left().is_zero();
-        let Some(signals) = signals.filter(|_| may_arrive) else {
-            return print_diagnostic(self.describe_failure(&cause, &release));
-        };
-        let limit = report::rounded(release.lease_left());
-        let notice = format!("retrying the release for up to {limit}");
-        print_diagnostic(join_sentences(&cause, &notice));
-        let outcome = tokio::select! {
-            outcome = release.arrival() => outcome,
-            () = sleep_until(release.lease_end) => LateOutcome::Unknown,
-            () = signals.termination_request() => LateOutcome::Unknown,
+        let outcome = match signals {
+            Some(signals) => tokio::select! {
+                outcome = settling => outcome,
+                () = signals.termination_request() => LateOutcome::Unknown,
+            },
+            None => (timeout(LAST_ATTEMPT, settling).await).unwrap_or(LateOutcome::Unknown),
         };
         let about_lock = |problem| format!("lock {:?}: {problem}", self.key);
         print_diagnostic(match outcome {
+            LateOutcome::Arrived if release.outcome.is_ok() && !self.verbose => return,
             LateOutcome::Arrived => self.describe_release(&release),
+            LateOutcome::HoldRestored => about_lock("taken again for the rest of --hold-at-least"),
             LateOutcome::HoldLost => join_sentences(&about_lock("the key is gone"), HOLD_AT_RISK),
             LateOutcome::Unknown => {
                 self.describe_failure(&about_lock("the release was not confirmed"), &release)

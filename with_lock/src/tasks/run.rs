@@ -90,7 +90,7 @@ impl Run {
             return Ok(Exit::Code(self.not_acquired()));
         };
         let hold_end = Instant::now() + self.hold_at_least.unwrap_or_default();
-        let cover = Cover::new();
+        let cover = Cover::new(self, &client);
         // A lock that was granted to a waiter starts with a lease of at most 3 s.
         let lease = self.lease();
         if !lease.grace.is_zero()
@@ -113,7 +113,8 @@ impl Run {
                 let release = Release::attempt(self.lock(&client.locker), guard, hold_end).await;
                 let failure = Failure::to_start(&self.words()[0], &error);
                 print_diagnostic(failure.message);
-                self.finish_release(release, Some(&mut signals)).await;
+                self.finish_release(release, cover, Some(&mut signals))
+                    .await;
                 Ok(Exit::Code(failure.status))
             }
         }
@@ -294,7 +295,7 @@ impl Run {
         client: &Client,
         mut job: Job,
         guard: LockGuard,
-        mut cover: Cover,
+        mut cover: Cover<'_>,
         hold_end: Instant,
         signals: &mut Signals,
     ) -> Exit {
@@ -309,7 +310,7 @@ impl Run {
             biased;
             ending = ending => ending,
             never = self.lease().back_up_renewals(&guard) => match never {},
-            never = cover.keep(self, client, &guard) => match never {},
+            never = cover.keep(&guard) => match never {},
         };
         // After a request to terminate, as from `systemctl stop`, do not sit out an outage.
         let signals = (!supervisor.is_signalled()).then_some(signals);
@@ -318,8 +319,8 @@ impl Run {
         let release = Release::attempt(self.lock(&client.locker), guard, hold_end).await;
         let second_release = cover.release().await;
         let exit = self.report_ending(ending, release.loss());
-        self.finish_release(second_release.unwrap_or(release), signals)
-            .await;
+        let release = second_release.unwrap_or(release);
+        self.finish_release(release, cover, signals).await;
         exit
     }
 

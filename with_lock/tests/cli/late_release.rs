@@ -2,6 +2,7 @@
 
 use std::process::{Command, Stdio};
 use std::thread;
+use std::time::Duration;
 
 use rustix::process::Signal;
 use testkit::{Proxy, Server, Servers};
@@ -85,13 +86,26 @@ fn p9_a_long_lease_is_released_after_the_outage() {
 
 #[test]
 fn a_hold_that_an_empty_restart_has_lost_is_not_promised() {
-    let mut server = Server::start();
-    let mut running = start(&mut with_lock(&server, &format!("{LONG_LEASE} {HOLD}")));
-    server.kill();
-    end_job_in_outage(&mut running);
-    server.restart();
-    let stderr = assert_job_status(running);
-    assert!(stderr.contains(NO_HOLD), "{stderr}");
+    let short_outage = |running: &mut Running| {
+        running.write("\n");
+        // This is short enough for `unlock` to succeed.
+        thread::sleep(Duration::from_millis(400));
+    };
+    thread::scope(|scope| {
+        for end_job in [end_job_in_outage, short_outage] {
+            scope.spawn(move || {
+                // The URL's `restart_grace` keeps the run from taking the lock again.
+                let mut server = Server::start();
+                let mut running = start(&mut with_lock(&server, &format!("{LONG_LEASE} {HOLD}")));
+                server.kill();
+                end_job(&mut running);
+                server.restart();
+                let stderr = assert_job_status(running);
+                assert!(stderr.contains(NO_HOLD), "{stderr}");
+                assert_eq!(keys_left(&server), [""; 0]);
+            });
+        }
+    });
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod common;
 mod containers;
+mod crashes;
 mod deployment_urls;
 mod deployments;
 mod dns_timeout;
