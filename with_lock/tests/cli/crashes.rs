@@ -273,3 +273,34 @@ fn a_key_that_an_operator_has_released_gets_no_hold() {
         }
     });
 }
+
+#[test]
+fn p1_after_loading_an_old_snapshot_the_job_cleans_up_under_the_lock() {
+    // Loading takes longer than a holder needs to reconnect.
+    const FILL: &str = "for n = 1, 100 do redis.call('SETRANGE', '{job}' .. n, 1024, n) end";
+    // A server loads one large key at a time, and answers in between.
+    const SLOW: &str =
+        "rdbcompression no\nkey-load-delay 20000\nloading-process-events-interval-bytes 1024";
+    if !Server::start().can_load_slowly() {
+        return;
+    }
+    for_each_deployment(&format!("{CONFIGURATION}\n{SLOW}"), |mut deployment| {
+        for server in &deployment.servers {
+            server.command::<()>(&["EVAL", FILL, "1", "job"]);
+            server.command::<()>(&["SAVE"]);
+        }
+        // The job ignores `SIGTERM`, and runs until its stdin is closed.
+        let mut command = deployment.command("--grace 1h", "trap '' TERM; echo in; cat");
+        let mut first = Running::start(command.stdin(Stdio::piped()));
+        assert_eq!(first.line(), "in");
+        deployment.crash();
+        let rival = deployment.start_rival("--no-wait", "echo overlap");
+        deployment.restart();
+        let rival = rival.end();
+        let end = first.end();
+        // If the servers of a quorum return one by one, the holder repairs them and keeps its lease.
+        let is_repaired = deployment.servers.len() > 1 && end.code == Some(0);
+        assert!(end.code == Some(74) || is_repaired, "{end:?}");
+        rival.code == Some(75)
+    });
+}
