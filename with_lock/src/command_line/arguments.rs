@@ -13,7 +13,7 @@ use crate::command_line::{duration, stray_characters, usage};
 use crate::connecting::redis_options::RedisOptions;
 use crate::exit::{Failure, USAGE, print_diagnostic};
 use crate::output::name::quoted;
-use crate::output::warnings::Warnings;
+use crate::output::warnings::{Accepted, Warnings};
 
 /// The action that the command line asks for.
 pub(crate) enum Task {
@@ -336,9 +336,10 @@ impl Task {
         };
         let warnings = match self {
             _ if is_verbose => Warnings::All,
-            Self::Run(run) => Warnings::ForRun {
-                allows_eviction: run.allow_eviction || run.redis.allows_eviction(),
-            },
+            Self::Run(run) => Warnings::ForRun(Accepted {
+                eviction: run.allow_eviction || run.redis.allows_eviction(),
+                resp2: run.redis.asks_for_resp2(),
+            }),
             _ => Warnings::ForSubcommand,
         };
         warnings.show();

@@ -161,16 +161,19 @@ impl RedisOptions {
     /// that differs between them.
     fn url_setting(&self, letters: &str) -> Option<String> {
         let urls = self.urls().ok()?;
-        urls.iter().chain(&self.sentinel).find_map(|url| {
-            // redis-rs cannot parse a deployment's URL as a whole.
-            let (_, query) = url.split_once('?')?;
-            let url = parse_redis_url(&format!("redis://host?{query}"))?;
-            let (_, value) = url.query_pairs().find(|(name, _)| {
-                let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "");
-                name.eq_ignore_ascii_case(letters)
-            })?;
-            Some(value.into_owned())
-        })
+        let mut urls = urls.iter().chain(&self.sentinel);
+        urls.find_map(|url| url_option(url, letters))
+    }
+
+    /// Returns whether the URL of every server asks for RESP2. Unlike a setting, the protocol only
+    /// applies to its own URL, so the sentinels' URLs say nothing about the master.
+    pub(crate) fn asks_for_resp2(&self) -> bool {
+        let asks =
+            |url: &String| matches!(url_option(url, "protocol").as_deref(), Some("2" | "resp2"));
+        match &self.sentinel {
+            Some(master) => asks(master),
+            None => self.urls().is_ok_and(|urls| urls.iter().all(asks)),
+        }
     }
 
     /// Returns the Sentinel, Cluster or quorum URL among `urls`, if there is one. Fails if there
@@ -286,6 +289,19 @@ impl RedisOptions {
     fn with_certificates(&self, builder: Builder) -> Result<Builder, Failure> {
         Ok(builder)
     }
+}
+
+/// Returns the value of the last option in `url` whose name has these letters, ignoring case and
+/// punctuation.
+fn url_option(url: &str, letters: &str) -> Option<String> {
+    // redis-rs cannot parse a deployment's URL as a whole.
+    let (_, query) = url.split_once('?')?;
+    let url = parse_redis_url(&format!("redis://host?{query}"))?;
+    let options = url.query_pairs().filter(|(name, _)| {
+        let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "");
+        name.eq_ignore_ascii_case(letters)
+    });
+    options.last().map(|(_, value)| value.into_owned())
 }
 
 /// Returns whether a server's reply rejects the password. Kvrocks has no error code for that.

@@ -39,9 +39,14 @@ pub(crate) enum Warnings {
     /// A subcommand acquires no lock, so it does not matter whether a protection is off.
     ForSubcommand,
     /// A run also shows that a protection is off, unless the user has accepted that.
-    ForRun {
-        allows_eviction: bool,
-    },
+    ForRun(Accepted),
+}
+
+/// What the options and URLs of a run accept. The library still warns about these.
+#[derive(Clone, Copy)]
+pub(crate) struct Accepted {
+    pub(crate) eviction: bool,
+    pub(crate) resp2: bool,
 }
 
 impl Warnings {
@@ -52,8 +57,9 @@ impl Warnings {
 
     fn includes(self, name: &str) -> bool {
         match (self, name) {
-            (Self::All, _) | (Self::ForRun { .. }, "cannot_wait_for_replicas") => true,
-            (Self::ForRun { allows_eviction }, "cannot_check_server") => !allows_eviction,
+            (Self::All, _) | (Self::ForRun(_), "cannot_wait_for_replicas") => true,
+            (Self::ForRun(accepted), "cannot_check_server") => !accepted.eviction,
+            (Self::ForRun(accepted), "protections_off") => !accepted.resp2,
             _ => EXCLUSION_WARNINGS.contains(&name),
         }
     }

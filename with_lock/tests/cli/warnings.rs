@@ -1,8 +1,10 @@
 //! Warnings from the library, and runs that would deadlock on their own lock.
 
+use std::process::{Command, Stdio};
+
 use testkit::{MASTER, NO_GRACE, Proxy, Replicated, Sentinels, Server, Servers};
 
-use crate::common::{PROGRAM, ask, end_of, keys_left, run, with_lock};
+use crate::common::{PROGRAM, Running, ask, end_of, keys_left, run, with_lock};
 use crate::failures::check;
 
 #[test]
@@ -13,45 +15,107 @@ fn a_server_that_evicts_is_always_warned_about() {
     assert!(end.stderr.contains("allkeys-lru"), "{end:?}");
 }
 
+/// Asserts that the only line on stderr contains `words`. The job waits for that line, because
+/// exiting does not wait for a warning from another thread.
+#[track_caller]
+fn assert_warns(mut command: Command, words: &str) {
+    let mut running = Running::start(command.args(["job", "--", "cat"]).stdin(Stdio::piped()));
+    let warning = running.diagnostic();
+    assert!(warning.contains(words), "{warning}");
+    let end = running.end();
+    assert_eq!((end.code, &*end.stderr), (Some(0), ""));
+}
+
+#[track_caller]
+fn assert_silent(mut command: Command) {
+    let end = end_of(&mut command);
+    assert_eq!((end.code, &*end.stderr), (Some(0), ""), "{command:?}");
+}
+
+fn with_url(server: &Server, url: &str, line: &str) -> Command {
+    let mut command = with_lock(server, line);
+    command.env("REDIS_URL", url);
+    command
+}
+
 #[test]
 fn a_run_warns_about_a_user_without_info_unless_eviction_is_allowed() {
     let server = Server::start();
     server.add_user("ann", &["~*", "&*", "+@all", "-info"]);
     let url = format!("redis://ann:pw@127.0.0.1:{}", server.port);
-    let end_with = |query: &str, line: &str| {
-        end_of(with_lock(&server, line).env("REDIS_URL", format!("{url}{query}")))
-    };
+    let command = |query, line| with_url(&server, &format!("{url}{query}"), line);
     for query in ["", "?allow_eviction=false"] {
-        let end = end_with(query, "job -- true");
-        check(&end, 0, "ACL rule, or accept that with --allow-eviction");
+        assert_warns(
+            command(query, ""),
+            "ACL rule, or accept that with --allow-eviction",
+        );
     }
-    for (query, line) in [
-        ("", "--allow-eviction job -- true"),
-        ("?allow_eviction=true", "job -- true"),
-        ("?Allow-Eviction=YES", "job -- true"),
-        ("", "status job"),
-        ("", "list"),
-        ("", "release --force job"),
-    ] {
-        let end = end_with(query, line);
-        assert_eq!((end.code, &*end.stderr), (Some(0), ""), "{query} {line}");
+    assert_silent(command("", "--allow-eviction job -- true"));
+    for query in ["?allow_eviction=true", "?Allow-Eviction=YES"] {
+        assert_silent(command(query, "job -- true"));
     }
-    let end = end_with("", "--verbose --allow-eviction job -- true");
-    assert!(end.stderr.contains("add +info"), "{end:?}");
+    for line in ["status job", "list", "release --force job"] {
+        assert_silent(command("", line));
+    }
+    testkit::eventually_blocking("a verbose run shows the warning", || {
+        let end = end_of(&mut command("", "-v --allow-eviction job -- true"));
+        end.stderr.contains("add +info")
+    });
 }
 
 #[test]
 fn a_run_warns_that_it_cannot_wait_for_a_replica_unless_that_is_turned_off() {
     let pair = Replicated::start(1);
     let master = &pair.servers[0];
-    master.add_user("ann", &["~*", "&*", "+@all", "-wait"]);
     let url = format!("redis://ann:pw@127.0.0.1:{}{NO_GRACE}", master.port);
-    let end_with = |line| end_of(with_lock(master, line).env("REDIS_URL", &url));
-    check(&end_with("job -- true"), 0, "accept that with --replicas 0");
-    for line in ["--replicas 0 job -- true", "status job"] {
-        let end = end_with(line);
-        assert_eq!((end.code, &*end.stderr), (Some(0), ""), "{line}");
+    let command = |line| with_url(master, &url, line);
+    // Without `INFO`, it is the probe for replicas that is refused.
+    for info in ["+info", "-info"] {
+        master.add_user("ann", &["~*", "&*", "+@all", "-wait", info]);
+        assert_warns(command("--allow-eviction"), "accept that with --replicas 0");
+        assert_silent(command("--allow-eviction --replicas 0 job -- true"));
+        assert_silent(command("status job"));
     }
+}
+
+#[test]
+fn a_run_warns_that_resp2_turns_the_protections_off_unless_that_is_accepted() {
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    link.refuse_hello();
+    let url = format!("redis://{}", link.server());
+    let command = |query, line| with_url(&server, &format!("{url}{query}"), line);
+    let advice = "protocol=resp2 in the URL or with both --replicas and --restart-grace";
+    for options in ["", "--replicas 0", "--restart-grace 0"] {
+        assert_warns(command("", options), advice);
+    }
+    assert_warns(command("?protocol=resp2&protocol=resp3", ""), advice);
+    for query in ["?protocol=resp2", "?protocol=2"] {
+        assert_silent(command(query, "job -- true"));
+    }
+    assert_silent(command("", "--replicas 0 --restart-grace 0 job -- true"));
+    assert_silent(command("", "status job"));
+}
+
+#[test]
+fn each_server_of_a_deployment_needs_a_url_that_asks_for_resp2() {
+    let set = Sentinels::start();
+    let sentinel = format!("127.0.0.1:{}", set.sentinels[0].port);
+    let url = format!("redis+sentinel://{sentinel}/{MASTER}?protocol=resp2");
+    assert_silent(with_url(&set.servers[0], &url, "job -- true"));
+    let line = format!("--sentinel redis://{MASTER}?protocol=resp2 job -- true");
+    assert_silent(with_url(&set.servers[0], &set.urls()[0], &line));
+
+    let servers = Servers::start(3);
+    let link = Proxy::in_front_of(servers.0[0].port);
+    link.refuse_hello();
+    let ports = [link.port(), servers.0[1].port, servers.0[2].port];
+    let [first, second, third] = ports.map(|port| format!("redis://127.0.0.1:{port}"));
+    let urls = format!("{first} {second} {third}?protocol=resp2");
+    let mut command = with_url(&servers.0[0], &urls, "--quorum job -- cat");
+    let mut running = Running::start(command.stdin(Stdio::piped()));
+    assert!(running.diagnostic().contains("over RESP2"));
+    assert_eq!(running.end().code, Some(0));
 }
 
 #[test]
