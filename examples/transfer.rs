@@ -62,7 +62,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let (locker, bank) = (locker.clone(), Arc::clone(&bank));
         tellers.push(tokio::spawn(async move {
             for _ in 0..TRANSFERS {
-                // `all` sorts the keys, so this cannot deadlock with a transfer the other way.
+                // With `all`, this cannot deadlock with a transfer the other way.
                 let keys = [from, to].map(|account| format!("lock:{account}"));
                 let guard = locker.all(keys).lock().await?;
                 guard.run_until_lost(bank.transfer(from, to)).await?;

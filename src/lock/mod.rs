@@ -818,7 +818,7 @@ impl Lock {
     pub(crate) fn all(handle: &Arc<CoreHandle>, names: &mut dyn Iterator<Item = String>) -> Self {
         let prefix = &handle.settings.prefix;
         let mut keys: Vec<_> = names.map(|name| Arc::new(Key::new(prefix, name))).collect();
-        // Every process acquires keys in the same order, which prevents deadlocks.
+        // Every process only waits long for keys in this order, which prevents deadlocks.
         keys.sort_by(|one, other| one.name().cmp(other.name()));
         keys.dedup_by(|one, other| one.name() == other.name());
         let mut lock = Self::new(handle, String::new(), Kind::Mutex);

@@ -192,6 +192,11 @@ impl LocalUser {
         self.state.lock().replied_at = Some(Instant::now());
     }
 
+    /// Returns whether the store has ever replied to the waiter.
+    pub(crate) fn has_reply(&self) -> bool {
+        self.state.lock().replied_at.is_some()
+    }
+
     /// Returns `true` if the waiter is contending or has been called to contend, and the store has
     /// not replied to it recently.
     pub(super) fn is_unanswered(&self) -> bool {

@@ -3,11 +3,12 @@
 use std::assert_matches;
 use std::error::Error as _;
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::task::Poll;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use redlease::{Error, Locker, LostReason};
+use redlease::{Error, Lock, LockGuard, Locker, LostReason};
 use testkit::*;
 
 use crate::common::short_waits::retry_if_unavailable;
@@ -88,6 +89,20 @@ fn stores() -> impl Iterator<Item = (Store, [String; 3])> {
     })
 }
 
+/// Starts a call that keeps its first key for the rest of the test, because it seems to have waited long
+/// for it. `lock` must belong to `locker`.
+async fn patient_call(
+    locker: &Locker,
+    lock: Lock,
+) -> Pin<Box<impl Future<Output = LockGuard> + use<>>> {
+    let first = locker.mutex(lock.key()).lock().await.unwrap();
+    let mut call = Box::pin(async move { lock.lock().await.unwrap() });
+    poll_pending(&mut call);
+    skip_time(DEADLINE).await;
+    first.unlock().await.unwrap();
+    call
+}
+
 #[tokio::test]
 async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
     const CYCLES: u64 = 50;
@@ -129,6 +144,45 @@ async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
         }
         until_all_released(server, |key| !key.contains("fence")).await;
         assert_eq!(server.command::<u64>(&["DBSIZE"]), 8 * 2 * (CYCLES + 1));
+    }
+}
+
+/// The keys need three requests, so the call holds some of them while it waits for a reply.
+#[tokio::test]
+async fn free_keys_are_not_given_back_over_a_slow_link() {
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    let builder = Locker::builder().command_timeout(DEADLINE).ttl(TTL);
+    let all = builder
+        .connect(link.url())
+        .await
+        .unwrap()
+        .all(keys::<129>());
+    link.set(Mode::Delay(Duration::from_millis(200)), Mode::Pass);
+    let deletions = server.calls("del");
+    let _guard = within(DEADLINE, "the keys are acquired", all.lock())
+        .await
+        .unwrap();
+    assert_eq!(server.calls("del"), deletions);
+    link.pass();
+}
+
+#[tokio::test]
+async fn a_busy_key_does_not_block_the_other_keys_of_a_waiting_call() {
+    for (store, keys) in stores() {
+        let (locker, other) = (store.locker().await, store.locker().await);
+        let busy = other.mutex(&keys[1]).ttl(TTL).lock().await.unwrap();
+        let waiting = wait_for(&locker.all(&keys).ttl(TTL));
+        store.until_waiting(&keys[1]).await;
+        let unrelated = wait_for(&other.all([&keys[0], &keys[2]]).ttl(TTL));
+        let unrelated = done(unrelated).await;
+        let earlier = unrelated.fencing_token().max(busy.fencing_token());
+        drop((busy, unrelated));
+        let guard = done(waiting).await;
+        assert!(guard.keys().eq(&keys));
+        assert!(guard.fencing_token() > earlier);
+        drop(guard);
+        store.until_released(&keys).await;
     }
 }
 
@@ -299,7 +353,7 @@ async fn p8_an_acquire_starts_over_if_it_cannot_raise_a_counter() {
         let (ours, theirs) = (store.locker().await, store.locker().await);
         for early in &keys[..2] {
             let holder = theirs.mutex(&keys[2]).lock().await.unwrap();
-            let waiter = wait_for(&ours.all(&keys));
+            let waiter = tokio::spawn(patient_call(&ours, ours.all(&keys)).await);
             store.until_waiting(&keys[2]).await;
             let ahead = holder.fencing_token() + 3_600_000_000;
             // The last key's token has to be the largest of the three.
@@ -375,15 +429,18 @@ async fn p4_a_stolen_key_is_reported_immediately() {
     assert!(!server.exists(&keys[2]));
 }
 
-#[tokio::test]
-async fn acquired_keys_are_renewed_while_waiting_for_the_rest() {
-    let ttl = Duration::from_secs(3);
-    let check = async |(store, keys): (Store, [String; 3])| {
+#[test]
+fn acquired_keys_are_renewed_while_waiting_for_the_rest() {
+    // Each store has its own runtime, because `patient_call` moves the clock.
+    #[tokio::main(flavor = "current_thread")]
+    async fn check(store: Store, keys: [String; 3]) {
+        let ttl = Duration::from_secs(3);
         let (locker, other) = (store.locker().await, store.locker().await);
         let last = other.mutex(&keys[2]).ttl(TTL).lock().await.unwrap();
         let first = other.mutex(&keys[0]);
         for renews in [true, false] {
-            let waiting = wait_for(&locker.all(&keys).ttl(ttl).auto_renew(renews));
+            let all = locker.all(&keys).ttl(ttl).auto_renew(renews);
+            let waiting = tokio::spawn(patient_call(&locker, all).await);
             store.until_waiting(&keys[2]).await;
             let before = first
                 .holder()
@@ -413,8 +470,12 @@ async fn acquired_keys_are_renewed_while_waiting_for_the_rest() {
             eventually("the cancelled call has left the queue", has_left).await;
         }
         last.unlock().await.unwrap();
-    };
-    join_all(stores().map(check)).await;
+    }
+    std::thread::scope(|scope| {
+        for (store, keys) in stores() {
+            scope.spawn(|| check(store, keys));
+        }
+    });
 }
 
 #[tokio::test]
@@ -445,7 +506,8 @@ async fn a_key_lost_while_waiting_for_the_rest_is_reacquired() {
     let (locker, other) = (connect(&server).await, connect(&server).await);
     let keys = keys::<3>();
     let last = other.mutex(&keys[2]).ttl(TTL).lock().await.unwrap();
-    let waiting = wait_for(&locker.all(&keys).ttl(Duration::from_secs(3)));
+    let all = locker.all(&keys).ttl(Duration::from_secs(3));
+    let waiting = tokio::spawn(patient_call(&locker, all).await);
     until_queued(&server, &keys[2], 1).await;
     let before = server
         .get(&keys[0])
@@ -467,7 +529,8 @@ async fn p13_a_key_lost_after_waiting_longer_than_the_outage_limit_is_reacquired
     let (locker, other) = (connect(&server).await, connect(&server).await);
     let (keys, limit) = (keys::<2>(), Duration::from_millis(500));
     let last = other.mutex(&keys[1]).ttl(TTL).lock().await.unwrap();
-    let waiting = wait_for(&locker.all(&keys).ttl(TTL).outage_limit(limit));
+    let all = locker.all(&keys).ttl(TTL).outage_limit(limit);
+    let waiting = tokio::spawn(patient_call(&locker, all).await);
     until_queued(&server, &keys[1], 1).await;
     tokio::time::sleep(2 * limit).await;
     let before = server
@@ -510,7 +573,7 @@ async fn p9_an_unpolled_acquire_does_not_keep_its_keys() {
     let keys = keys::<2>();
     let last = other.mutex(&keys[1]).ttl(TTL).lock().await.unwrap();
     let all = locker.all(&keys).ttl(Duration::from_secs(1));
-    let mut waiting = Box::pin(all.lock());
+    let mut waiting = patient_call(&locker, all).await;
     while queued(&server, &keys[1]) == 0 {
         let polled = poll_fn(|context| Poll::Ready(waiting.as_mut().poll(context))).await;
         assert!(polled.is_pending());
@@ -533,8 +596,7 @@ async fn p9_an_unpolled_acquire_does_not_keep_its_keys() {
         "the unpolled acquire gets the lock once it is polled again",
         waiting,
     )
-    .await
-    .unwrap();
+    .await;
     guard.unlock().await.unwrap();
 }
 
@@ -547,7 +609,7 @@ async fn renewal_resumes_if_an_acquire_is_polled_again_in_time() {
     let (keys, ttl) = (keys::<2>(), Duration::from_secs(6));
     let last = other.mutex(&keys[1]).ttl(TTL).lock().await.unwrap();
     let all = locker.all(&keys).ttl(ttl);
-    let mut waiting = Box::pin(all.lock());
+    let mut waiting = patient_call(&locker, all).await;
     while queued(&server, &keys[1]) == 0 {
         let polled = poll_fn(|context| Poll::Ready(waiting.as_mut().poll(context))).await;
         assert!(polled.is_pending());
@@ -560,8 +622,7 @@ async fn renewal_resumes_if_an_acquire_is_polled_again_in_time() {
         "the unpolled acquire gets the lock once it is polled again",
         waiting,
     )
-    .await
-    .unwrap();
+    .await;
     eventually("the first key is renewed", || {
         let left: i64 = server.command(&["PTTL", &keys[0]]);
         left > 4500

@@ -37,6 +37,23 @@ async fn p10_keys_from_a_request_without_a_reply_are_released_if_the_retry_is_re
     }
 }
 
+/// The first key is quick to get, which leaves the call with the least patience for the second.
+#[tokio::test(start_paused = true)]
+async fn neither_a_slow_release_nor_a_slow_reply_makes_a_call_give_keys_back() {
+    let f = Fixture::on_this_runtime();
+    let keys = [Arc::new(Key::new("", "a".to_owned())), Arc::clone(&f.key)];
+    let dropped = f.acquire(Wait::TryOnce).await.unwrap().unwrap();
+    // This is only a hint that the key might be taken.
+    f.core.table.mark_contended(&dropped.first().state);
+    f.store.next([InjectedFault::YieldOnce]);
+    let one_way = Duration::from_millis(100);
+    f.store.always(Some(InjectedFault::RoundTrip(one_way)));
+    let call = acquire_all(&f.core, &keys, &f.options, Wait::Unbounded);
+    let (lock, ()) = tokio::join!(call, async { drop(dropped) });
+    assert!(matches!(lock, Ok(Some(_))), "{lock:?}");
+    assert_eq!((f.store.acquires(), f.store.releases()), (3, 1));
+}
+
 /// Closes a locker while the store is granting it a lock, as another thread could.
 #[derive(Debug)]
 struct CloseOnGrant(Arc<LockerCore>);

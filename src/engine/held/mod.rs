@@ -25,8 +25,8 @@ use crate::types::options::margin;
 #[derive(Debug)]
 pub(crate) struct OwnedLock {
     pub(in crate::engine) core: Arc<LockerCore>,
-    /// The claim on each key, sorted by key name. The keys of a group share one lease once all of
-    /// them are acquired.
+    /// The claim on each key. Once all keys of a group are acquired, they are sorted by name and
+    /// share one lease.
     ///
     /// Whatever takes a lease out of here becomes responsible for releasing it.
     pub(crate) leases: SmallVec<LeaseRef, 1>,

@@ -14,6 +14,7 @@ mod jobs;
 mod listing;
 mod one_holder;
 mod owner;
+pub mod several_keys;
 mod shared;
 mod wait_limit;
 mod watch;
@@ -211,6 +212,12 @@ suite! {
         listing::holders_and_waiters_are_reported_with_timestamps
         listing::the_blocking_api_lists_and_force_releases_by_owner
     }
+}
+
+suite! {
+    contended_keys: All
+    [tcp tcp_resp2 memory quorum sentinel cluster]
+    { several_keys::random_calls_neither_deadlock_nor_starve_nor_leave_keys }
 }
 
 suite! {

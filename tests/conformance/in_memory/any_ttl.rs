@@ -99,8 +99,8 @@ fn case() -> impl Strategy<Value = Case> {
             extension: ttl.mul_f64(extension_in_ttls),
         }
     });
-    cases.prop_filter("several keys cannot be adopted", |case| {
-        (case.kind, case.acquired) != (All, ByAdoption)
+    cases.prop_filter("several keys are neither handed over nor adopted", |case| {
+        case.kind != All || matches!(case.acquired, AtOnce | AfterWait)
     })
 }
 

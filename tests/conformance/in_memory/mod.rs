@@ -2,6 +2,7 @@
 
 mod any_ttl;
 mod faults;
+mod giving_back;
 mod jobs;
 mod patterns;
 mod paused_time;
