@@ -1,15 +1,22 @@
-async fn refresh(guard: redlease::LockGuard) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let old = load_token().await;
-    guard.extend(Duration::from_secs(30)).await?; // `restart_grace`, if set, must be at least 30 s
-    // `extend` also succeeds if `max_hold` ends the lease sooner.
-    if guard.remaining() < Duration::from_secs(25) {
-        return Err("the lease is too short to refresh the token".into());
-    }
-    // The lease now outlasts the step, even if Redis is unreachable.
-    let new = exchange(&old).await; // give this a timeout well below 25 s
-    replace_token(&old, &new).await;
-    if let Err(error) = guard.unlock().await {
-        eprintln!("the new token is saved, but unlocking failed: {error}");
-    }
-    Ok(())
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the token that replaces `expired`.
+async fn refresh(lock: Lock, expired: String) -> Result<String, Box<dyn Error + Send + Sync>> {
+    let guard = lock.lock().await?;
+    let task = tokio::spawn(async move {
+        let current = load_token().await;
+        if current != expired {
+            return Ok(current); // the previous holder has already refreshed it
+        }
+        guard.extend(2 * TIMEOUT).await?; // `restart_grace`, if set, must be at least as long
+        // `extend` also succeeds if `max_hold` ends the lease sooner.
+        if guard.remaining() < TIMEOUT * 3 / 2 {
+            return Err("the lease is too short to refresh the token".into());
+        }
+        // The lease now outlasts the step, even if Redis is unreachable.
+        let new = timeout(TIMEOUT, exchange(&expired)).await?;
+        replace_token(&expired, &new).await;
+        Ok(new)
+    });
+    task.await?
 }

@@ -52,7 +52,6 @@ mod stopped_jobs;
 mod stored_data;
 mod streamed_responses;
 mod thread_limit;
-mod uninterrupted_step;
 mod unlock_after;
 mod untrusted_data;
 mod wakers;

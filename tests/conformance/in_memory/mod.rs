@@ -3,6 +3,7 @@
 mod any_ttl;
 mod faults;
 mod giving_back;
+mod handlers;
 mod jobs;
 mod patterns;
 mod paused_time;

@@ -1,4 +1,5 @@
-//! Runs the recipes in `docs/patterns.md`. The page also has its own test of an ordinary leader.
+//! Runs the recipes in `docs/patterns.md`. The page also has its own test of an ordinary leader, and
+//! `handlers/` runs the recipes for request handlers.
 
 #![expect(
     clippy::future_not_send,
@@ -14,6 +15,7 @@ fn the_tested_recipes_are_the_ones_in_the_guide() {
         include_str!("../../guide/lead.rs"),
         include_str!("../../guide/lead_and_renew.rs"),
         include_str!("../../guide/fill_cache.rs"),
+        include_str!("../../guide/revalidate.rs"),
         include_str!("../../guide/run_if_due.rs"),
         include_str!("../../guide/any_gpu.rs"),
         include_str!("../../guide/partition_worker.rs"),
@@ -155,51 +157,6 @@ mod leader_that_renews_its_own_term {
             sleep(60 * SECOND).await;
             assert_eq!(campaign.is_leader(), is_available);
         }
-    }
-}
-
-mod cache {
-    use std::error::Error;
-    use std::sync::OnceLock;
-    use std::time::Duration;
-
-    use redlease::{InMemory, Lock};
-    use tokio::time::{Instant, sleep};
-
-    include!("../../guide/fill_cache.rs");
-
-    #[tokio::test(start_paused = true)]
-    async fn after_a_failure_one_more_caller_loads() {
-        let (store, cache, loads) = (InMemory::new(), OnceLock::new(), std::cell::Cell::new(0));
-        let load = async || {
-            loads.set(loads.get() + 1);
-            sleep(Duration::from_secs(1)).await;
-            if loads.get() == 1 {
-                Err("the first load fails".into())
-            } else {
-                Ok(42)
-            }
-        };
-        let caller = || get(store.locker().mutex("lock:prices"), &cache, &load);
-        let (a, b, c, d) = tokio::join!(caller(), caller(), caller(), caller());
-        assert_eq!(
-            [a, b, c, d].into_iter().flatten().collect::<Vec<_>>(),
-            [42, 42, 42]
-        );
-        assert_eq!(loads.get(), 2);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn waiters_give_up_while_the_origin_is_down() {
-        let (store, cache, start) = (InMemory::new(), OnceLock::new(), Instant::now());
-        let load = async || {
-            sleep(Duration::from_secs(30)).await;
-            Err("the origin timed out".into())
-        };
-        let caller = || get(store.locker().mutex("lock:prices"), &cache, &load);
-        let (a, b, c) = tokio::join!(caller(), caller(), caller());
-        assert!(a.is_err() && b.is_err() && c.is_err());
-        assert!(start.elapsed() < Duration::from_secs(60)); // 90 s without the `wait_limit`
     }
 }
 
