@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-use testkit::{DEADLINE, Server, eventually_blocking};
+use testkit::{DEADLINE, Proxy, Server, eventually_blocking};
 
 /// A running program. Dropping it kills the program and any processes it started.
 struct Program {
@@ -23,6 +23,11 @@ struct Program {
 
 impl Program {
     fn start(path: &str, server: &Server, arguments: &[&str]) -> Self {
+        Self::start_at(path, server, &server.url(), arguments)
+    }
+
+    /// Like [`start`](Self::start), but the program reaches the server at `url`.
+    fn start_at(path: &str, server: &Server, url: &str, arguments: &[&str]) -> Self {
         static STARTED: AtomicU32 = AtomicU32::new(0);
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let output = server.folder().join(format!("output-{number}"));
@@ -30,7 +35,7 @@ impl Program {
         let mut command = Command::new(path);
         command.args(arguments).process_group(0);
         command
-            .env("REDIS_URL", testkit::bare(server.url()))
+            .env("REDIS_URL", testkit::bare(url))
             .env("RUST_BACKTRACE", "0");
         command.stdout(file.try_clone().unwrap()).stderr(file);
         let child = command.spawn().unwrap();
@@ -80,8 +85,8 @@ fn demonstrate(path: &str, result: &str) {
 }
 
 #[test]
-fn axum_service_refuses_waits_and_finishes_its_requests() {
-    let result = "requests for a busy customer failed or waited, and shutdown let them finish";
+fn axum_service_answers_duplicates_and_finishes_its_requests() {
+    let result = "a duplicate got the first receipt, and shutdown let a waiting request finish";
     demonstrate(env!("CARGO_BIN_EXE_axum_service"), result);
 }
 
@@ -168,8 +173,12 @@ fn long_job_stops_when_its_lock_is_deleted() {
 
 /// Starts `axum_service`, and returns it with the address it listens on.
 fn axum_service(server: &Server) -> (Program, String) {
+    axum_service_at(server, &server.url())
+}
+
+fn axum_service_at(server: &Server, url: &str) -> (Program, String) {
     let path = env!("CARGO_BIN_EXE_axum_service");
-    let program = Program::start(path, server, &["127.0.0.1:0"]);
+    let program = Program::start_at(path, server, url, &["127.0.0.1:0"]);
     let mut address = None;
     eventually_blocking("the service listens", || {
         let output = program.output();
@@ -185,18 +194,23 @@ fn axum_service(server: &Server) -> (Program, String) {
     )
 }
 
-fn send_request(method: &str, address: &str, path: &str) -> TcpStream {
+/// Each of the `headers` must end with a line break.
+fn send_request(method: &str, address: &str, path: &str, headers: &str) -> TcpStream {
     let mut connection = TcpStream::connect(address).unwrap();
     connection.set_read_timeout(Some(DEADLINE)).unwrap();
-    let request =
-        format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let request = format!(
+        "{method} {path} HTTP/1.1\r\nHost: {address}\r\n{headers}Connection: close\r\n\r\n"
+    );
     connection.write_all(request.as_bytes()).unwrap();
     connection
 }
 
 /// Sends a request, and returns the whole response.
 fn request(method: &str, address: &str, path: &str) -> String {
-    let mut connection = send_request(method, address, path);
+    response(send_request(method, address, path, ""))
+}
+
+fn response(mut connection: TcpStream) -> String {
     let mut answer = String::new();
     connection.read_to_string(&mut answer).unwrap();
     answer
@@ -210,69 +224,136 @@ fn status(response: &str) -> String {
         .to_owned()
 }
 
-/// Sends a request to `axum_service`, and returns the status of the response.
-fn charge(address: &str, path: &str) -> String {
-    status(&request("POST", address, path))
+/// Asks `axum_service` to charge a customer. Every customer uses the same idempotency key.
+fn send_charge(address: &str, customer: u32) -> TcpStream {
+    let path = format!("/charge/{customer}?wait=60");
+    send_request("POST", address, &path, "Idempotency-Key: order\r\n")
 }
 
-/// Requests a charge, and closes the connection while the database is committing it.
-fn disconnect_during_commit(program: &Program, address: &str, customer: u32) {
-    let connection = send_request("POST", address, &format!("/charge/{customer}"));
-    let committing = format!("charging customer {customer}\n");
-    eventually_blocking("the commit starts", || {
-        program.output().contains(&committing)
-    });
-    drop(connection);
+/// Returns the body of a response, and panics unless it is a success.
+fn receipt(connection: TcpStream) -> String {
+    let response = response(connection);
+    assert_eq!(status(&response), "200", "{response}");
+    response.lines().last().unwrap().to_owned()
+}
+
+/// Requests a charge, and returns once the provider is working on it.
+fn begin_charge(program: &Program, address: &str, customer: u32) -> TcpStream {
+    let connection = send_charge(address, customer);
+    let asked = format!("asked to charge {customer}:order\n");
+    eventually_blocking("the charge starts", || program.output().contains(&asked));
+    connection
 }
 
 #[test]
-fn axum_service_charges_once_if_a_client_disconnects_and_retries() {
+fn axum_service_rejects_a_request_without_a_usable_key() {
+    let server = Server::start();
+    let (_program, address) = axum_service(&server);
+    let too_long = format!("Idempotency-Key: {}\r\n", "x".repeat(256));
+    for headers in ["", "Idempotency-Key: \r\n", &too_long] {
+        let connection = send_request("POST", &address, "/charge/7", headers);
+        assert_eq!(status(&response(connection)), "400");
+    }
+}
+
+/// The provider would ignore a second attempt, so this counts attempts to show that the lock works.
+#[test]
+fn axum_service_asks_the_provider_once_if_a_client_disconnects_and_retries() {
     let server = Server::start();
     let (program, address) = axum_service(&server);
-    for customer in 1..=5 {
-        disconnect_during_commit(&program, &address, customer);
-        assert_eq!(
-            charge(&address, &format!("/charge/{customer}?wait=60")),
-            "200"
-        );
+    let mut receipts = BTreeSet::new();
+    for customer in 1..=3 {
+        drop(begin_charge(&program, &address, customer));
+        let retries = [(); 3].map(|()| send_charge(&address, customer));
+        receipts.extend(retries.map(receipt));
     }
     let output = program.output();
-    assert_eq!(output.matches("charged customer").count(), 5, "{output}");
+    assert_eq!(output.matches("asked to charge").count(), 3, "{output}");
+    assert_eq!(receipts.len(), 3, "{receipts:?}");
+}
+
+#[test]
+fn axum_service_finishes_a_charge_whose_lock_is_lost() {
+    let server = Server::start();
+    let (program, address) = axum_service(&server);
+    let first = begin_charge(&program, &address, 7);
+    server.command::<()>(&["DEL", "lock:recipes:charge:7:order"]);
+    let duplicate = send_charge(&address, 7);
+    assert_eq!(receipt(first), receipt(duplicate));
+    let output = program.output();
+    assert_eq!(output.matches("charged 7").count(), 1, "{output}");
+}
+
+/// On a busy machine, the outage can last long enough to fail requests or to cost leases. Clients
+/// then retry, and must still be charged once.
+#[test]
+fn axum_service_charges_once_with_impatient_clients_and_a_short_outage() {
+    const CUSTOMERS: u32 = 20;
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    let (mut program, address) = axum_service_at(&server, &link.url());
+    let client = |customer: u32| {
+        let mut rng = fastrand::Rng::with_seed(customer.into());
+        for _ in 0..3 {
+            thread::sleep(Duration::from_millis(rng.u64(..500)));
+            let _disconnects = send_charge(&address, customer);
+            thread::sleep(Duration::from_millis(rng.u64(..400)));
+        }
+        eventually_blocking("a retry succeeds", || {
+            status(&response(send_charge(&address, customer))) == "200"
+        });
+    };
+    thread::scope(|scope| {
+        for customer in 0..CUSTOMERS {
+            scope.spawn(move || client(customer));
+        }
+        eventually_blocking("a charge starts", || program.output().contains("asked"));
+        link.refuse();
+        thread::sleep(Duration::from_millis(1500));
+        link.pass();
+    });
+    kill_process(program.pid(), Signal::TERM).unwrap();
+    let (status, output) = (program.end(), program.output());
+    assert!(status.success(), "{output}");
+    let charges = output.matches("provider: charged").count();
+    assert_eq!(charges, CUSTOMERS as usize, "{output}");
 }
 
 #[test]
 fn axum_service_finishes_the_charge_of_a_disconnected_client_before_it_exits() {
     let server = Server::start();
     let (mut program, address) = axum_service(&server);
-    disconnect_during_commit(&program, &address, 7);
+    drop(begin_charge(&program, &address, 7));
     kill_process(program.pid(), Signal::TERM).unwrap();
     let status = program.end();
     let output = program.output();
     assert!(status.success(), "{output}");
-    assert!(output.contains("charged customer 7"), "{output}");
-    assert!(!server.exists("lock:recipes:customer:7"));
+    assert!(output.contains("charged 7"), "{output}");
+    assert!(!server.exists("lock:recipes:charge:7:order"));
 }
 
 #[test]
 fn axum_service_survives_an_outage_and_shuts_down_gracefully() {
     let mut server = Server::start();
     let (mut program, address) = axum_service(&server);
-    assert_eq!(charge(&address, "/charge/7"), "200");
+    let charge = |customer| status(&response(send_charge(&address, customer)));
+    assert_eq!(charge(1), "200");
     server.kill();
-    assert_eq!(charge(&address, "/charge/7"), "503");
+    assert_eq!(charge(1), "200", "a stored result needs no lock");
+    assert_eq!(charge(2), "503");
     server.restart();
-    eventually_blocking("Redis is back", || charge(&address, "/charge/7") == "200");
+    eventually_blocking("Redis is back", || charge(2) == "200");
 
-    // Another process holds the customer's lock when the service receives SIGTERM.
-    let key = "lock:recipes:customer:7";
+    // Another process holds the request's lock when the service receives SIGTERM.
+    let key = "lock:recipes:charge:7:order";
     server.command::<()>(&["SET", key, "somebody else"]);
-    let waiting = thread::spawn(move || charge(&address, "/charge/7?wait=60"));
+    let waiting = send_charge(&address, 7);
     eventually_blocking("the request is queued for the lock", || {
-        server.exists("{lock:recipes:customer:7}:lock-queue")
+        server.exists(&format!("{{{key}}}:lock-queue"))
     });
     kill_process(program.pid(), Signal::TERM).unwrap();
     server.command::<()>(&["DEL", key]);
-    assert_eq!(waiting.join().unwrap(), "200");
+    receipt(waiting);
     let status = program.end();
     assert!(status.success(), "{}", program.output());
     assert!(!server.exists(key));

@@ -1,14 +1,19 @@
-//! A web service that handles one request per customer at a time, across all of its instances.
+//! A web service that charges once for each idempotency key, across all of its instances.
 //!
 //! ```sh
 //! cargo add anyhow axum redlease serde tokio tokio-util --features serde/derive,tokio/full,tokio-util/rt
 //! cargo run                    # run a demo
-//! cargo run -- 127.0.0.1:3000  # serve requests: curl -X POST '127.0.0.1:3000/charge/7?wait=10'
+//! cargo run -- 127.0.0.1:3000  # serve requests
+//! curl -X POST -H 'Idempotency-Key: order-1' 127.0.0.1:3000/charge/7
 //! ```
+//!
+//! The lock makes a duplicate request wait for the first one, and return its stored result. It cannot
+//! prevent a second attempt after a crash or a lost lock. That is left to the payment provider's own
+//! idempotency key, and to a unique constraint in the database.
 //!
 //! Uses the Redis server in `REDIS_URL`. Unix only.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::env;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,9 +22,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use axum::Router;
 use axum::extract::{Path, Query, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
-use redlease::{CancellationToken, Error, Locker};
+use redlease::{CancellationToken, Error, LockGuard, Locker};
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -35,15 +40,15 @@ const INTERNAL_ERROR: Rejection = (StatusCode::INTERNAL_SERVER_ERROR, "the reque
 
 #[derive(Deserialize)]
 struct Options {
-    /// How many seconds to wait if another request holds the customer's lock.
-    #[serde(default)]
-    wait: u8,
+    /// How many seconds a duplicate waits for the first request. The default is 10.
+    wait: Option<u8>,
 }
 
 #[derive(Clone)]
 struct App {
     locker: Locker,
     database: Database,
+    provider: Provider,
     /// The charges in progress, including those whose clients have disconnected.
     charges: TaskTracker,
 }
@@ -53,6 +58,7 @@ impl App {
         Self {
             locker,
             database: Database::default(),
+            provider: Provider::default(),
             charges: TaskTracker::new(),
         }
     }
@@ -62,62 +68,88 @@ async fn charge(
     State(app): State<App>,
     Path(customer): Path<u64>,
     Query(options): Query<Options>,
+    headers: HeaderMap,
 ) -> Result<String, Rejection> {
-    let key = format!("lock:recipes:customer:{customer}");
-    let limit = Duration::from_secs(options.wait.into());
-    let lock = app.locker.mutex(key).wait_limit(limit);
-    let guard = lock.lock().await.map_err(reject)?;
-    // axum drops this handler when the client disconnects. If the handler owned the guard, that
-    // would release the lock while the database is still committing, and the next request would
-    // charge the customer again. A spawned task keeps running, so it owns the guard and the work.
-    let task = app.charges.spawn(async move {
-        // If the lock is lost, this stops `bill`, but not a commit that it has already sent. To
-        // reject such late writes, use fencing tokens, as the `fenced_sqlite` recipe does.
-        let receipt = guard.run_until_lost(bill(&app.database, customer)).await;
-        // A failed release doesn't undo the charge, and the lock expires after its TTL anyway.
-        let _ = guard.unlock().await;
-        receipt.map_err(reject)
-    });
+    // Clients choose their own keys, so one customer must not get another's result.
+    let key = format!("{customer}:{}", idempotency_key(&headers)?);
+    // A finished request needs no lock, so it can be repeated even while Redis is down.
+    if let Some(receipt) = app.database.receipt(&key).await {
+        return Ok(receipt);
+    }
+    let limit = Duration::from_secs(options.wait.unwrap_or(10).into());
+    let lock = app.locker.mutex(format!("lock:recipes:charge:{key}"));
+    let guard = lock.wait_limit(limit).lock().await.map_err(reject)?;
+    // axum drops this handler when the client disconnects, which would release the lock in the middle
+    // of the charge. A spawned task keeps running, so it owns the guard and the work.
+    let charges = app.charges.clone();
+    let task = charges.spawn(async move { charge_once(&app, &key, &guard).await });
     task.await.unwrap_or(Err(INTERNAL_ERROR))
 }
 
-/// Reads and then writes, which is only correct while the customer is locked.
-async fn bill(database: &Database, customer: u64) -> String {
-    if database.has_paid(customer).await {
-        return format!("customer {customer} has already paid\n");
-    }
-    database.commit_charge(customer).await;
-    format!("customer {customer} was charged\n")
+fn idempotency_key(headers: &HeaderMap) -> Result<&str, Rejection> {
+    let key = headers.get("Idempotency-Key");
+    key.and_then(|key| key.to_str().ok())
+        .filter(|key| (1..=255).contains(&key.len()))
+        .ok_or((StatusCode::BAD_REQUEST, "send an Idempotency-Key\n"))
 }
 
-/// A stand-in for your database.
+async fn charge_once(app: &App, key: &str, guard: &LockGuard) -> Result<String, Rejection> {
+    // The previous holder may have been the same request.
+    if let Some(receipt) = app.database.receipt(key).await {
+        return Ok(receipt);
+    }
+    guard.ensure_held().map_err(reject)?;
+    // From here on, finish even if the lock is lost. `run_until_lost` could drop the reply to a charge
+    // that has gone through, and the client would be told that it had failed.
+    let receipt = app.provider.charge(key).await;
+    Ok(app.database.insert_receipt(key, receipt).await)
+}
+
+/// A stand-in for your payment provider.
+#[derive(Clone, Default)]
+struct Provider {
+    receipts: Arc<Mutex<HashMap<String, String>>>,
+}
+
+impl Provider {
+    /// Returns the earlier receipt if it has seen the key before. Give a real call a timeout, because
+    /// the lock is held until it returns. After an error, store nothing, so that the client can retry.
+    async fn charge(&self, key: &str) -> String {
+        println!("  provider: asked to charge {key}");
+        sleep(Duration::from_millis(300)).await;
+        let mut receipts = self.receipts.lock().await;
+        let number = receipts.len() + 1;
+        let receipt = receipts.entry(key.to_owned()).or_insert_with(|| {
+            println!("  provider: charged {key}");
+            format!("receipt {number}\n")
+        });
+        receipt.clone()
+    }
+}
+
+/// A stand-in for a table with a unique constraint on the key. If your requests have a body, store its
+/// hash too, and reject a key that is reused with a different one.
 #[derive(Clone, Default)]
 struct Database {
-    paid: Arc<Mutex<HashSet<u64>>>,
+    receipts: Arc<Mutex<HashMap<String, String>>>,
 }
 
 impl Database {
-    async fn has_paid(&self, customer: u64) -> bool {
-        self.paid.lock().await.contains(&customer)
+    async fn receipt(&self, key: &str) -> Option<String> {
+        self.receipts.lock().await.get(key).cloned()
     }
 
-    /// Like a real `COMMIT`, this takes effect even if the caller stops waiting for it.
-    async fn commit_charge(&self, customer: u64) {
-        let paid = Arc::clone(&self.paid);
-        let commit = tokio::spawn(async move {
-            println!("  database: charging customer {customer}");
-            sleep(Duration::from_millis(300)).await;
-            paid.lock().await.insert(customer);
-            println!("  database: charged customer {customer}");
-        });
-        let _ = commit.await;
+    /// Like `INSERT … ON CONFLICT DO NOTHING`, followed by a `SELECT`.
+    async fn insert_receipt(&self, key: &str, receipt: String) -> String {
+        let mut receipts = self.receipts.lock().await;
+        receipts.entry(key.to_owned()).or_insert(receipt).clone()
     }
 }
 
 fn reject(error: impl Into<Error>) -> Rejection {
     let error = error.into();
     let rejection = match error {
-        Error::Taken { .. } => return (StatusCode::CONFLICT, "the customer is busy\n"),
+        Error::Taken { .. } => return (StatusCode::CONFLICT, "the request is in progress\n"),
         Error::Unavailable { .. } | Error::Lost(_) => {
             (StatusCode::SERVICE_UNAVAILABLE, "try again later\n")
         }
@@ -163,21 +195,25 @@ async fn main() -> Result<()> {
     serve(listener, locker, stop).await
 }
 
-/// Acts as the service's clients, and as a second instance that holds one customer's lock.
+/// Acts as the service's clients, and as a second instance that is in the middle of a request.
 async fn demonstrate(locker: Locker, url: &str) -> Result<()> {
-    let customer = Locker::connect(url).await?.mutex("lock:recipes:customer:7");
+    let other_instance = Locker::connect(url).await?;
+    let lock = other_instance.mutex("lock:recipes:charge:7:order-2");
 
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
     let stop = CancellationToken::new();
     let service = tokio::spawn(serve(listener, locker, stop.clone().cancelled_owned()));
 
-    let guard = customer.lock().await?;
-    expect("409", address, "/charge/7").await?;
-    expect("200", address, "/charge/8").await?;
+    let request = || expect("200", address, "/charge/7", "order-1");
+    let (first, duplicate) = tokio::try_join!(request(), request())?;
+    ensure!(first == duplicate, "the duplicate got another receipt");
 
-    let waiting = tokio::spawn(expect("200", address, "/charge/7?wait=60"));
-    while customer.holders().await?.waiting == 0 && !waiting.is_finished() {
+    let guard = lock.lock().await?;
+    expect("409", address, "/charge/7?wait=0", "order-2").await?;
+
+    let waiting = tokio::spawn(expect("200", address, "/charge/7?wait=60", "order-2"));
+    while lock.holders().await?.waiting == 0 && !waiting.is_finished() {
         sleep(Duration::from_millis(5)).await;
     }
     println!("  shutting down while a request is waiting");
@@ -185,31 +221,23 @@ async fn demonstrate(locker: Locker, url: &str) -> Result<()> {
     guard.unlock().await?;
     waiting.await??;
     service.await??;
-    ensure!(customer.holder().await?.is_none(), "a lock was left behind");
+    ensure!(lock.holder().await?.is_none(), "a lock was left behind");
 
-    // Nothing listens on port 1.
-    let builder = Locker::builder().outage_limit(Duration::from_millis(200));
-    let locker = builder.connect_lazily("redis://127.0.0.1:1/")?;
-    let rejection = charge(State(App::new(locker)), Path(7), Query(Options { wait: 0 })).await;
-    println!("  with Redis down: {rejection:?}");
-    ensure!(matches!(
-        rejection,
-        Err((StatusCode::SERVICE_UNAVAILABLE, _))
-    ));
-
-    println!("Done: requests for a busy customer failed or waited, and shutdown let them finish.");
+    println!("Done: a duplicate got the first receipt, and shutdown let a waiting request finish.");
     Ok(())
 }
 
-/// Sends a request, and fails unless the response has the given status.
-async fn expect(status: &str, address: SocketAddr, path: &str) -> Result<()> {
+/// Sends a request, and returns the body of the response. Fails unless it has the given status.
+async fn expect(status: &str, address: SocketAddr, path: &str, key: &str) -> Result<String> {
     let mut connection = TcpStream::connect(address).await?;
-    let request = format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let headers = format!("Host: {address}\r\nIdempotency-Key: {key}\r\nConnection: close");
+    let request = format!("POST {path} HTTP/1.1\r\n{headers}\r\n\r\n");
     connection.write_all(request.as_bytes()).await?;
     let mut response = String::new();
     connection.read_to_string(&mut response).await?;
-    let response = response.lines().next().unwrap_or_default();
-    println!("  POST {path}: {response}");
-    ensure!(response.contains(status), "expected status {status}");
-    Ok(())
+    let first = response.lines().next().unwrap_or_default();
+    let body = response.lines().last().unwrap_or_default();
+    println!("  POST {path} with {key}: {first}, {body}");
+    ensure!(first.contains(status), "expected status {status}");
+    Ok(body.to_owned())
 }
