@@ -174,7 +174,7 @@ async fn p11_a_crowd_with_the_documented_permissions_survives_losing_the_scripts
     drop(held);
     all_done(crowd).await;
     // These commands of the handshake are optional. Servers before Redis 7 name no subcommand.
-    let optional = ["client|setinfo", "client", "hello"];
+    let optional = ["client", "hello"];
     let mut denied = refused(&server);
     denied.retain(|(_, name)| !optional.contains(&name.as_str()));
     assert_eq!(denied, []);

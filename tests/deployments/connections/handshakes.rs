@@ -160,6 +160,7 @@ async fn falling_back_to_resp2_takes_at_most_three_connections() {
         // This is what twemproxy does.
         ("HELLO", HANG_UP, 3),
         ("SUBSCRIBE", HANG_UP, 3),
+        ("CLIENT", HANG_UP, 3),
     ] {
         let proxy = Proxy::in_front_of(server.port);
         proxy.answer(command, error);

@@ -41,7 +41,9 @@ const RESP3_RETRY_AFTER: Duration = Duration::from_secs(60 * 60);
 /// What a connector knows about the protocols at its address.
 #[derive(Default)]
 pub(super) struct Protocols {
-    has_spoken_resp3: AtomicBool,
+    has_accepted_hello: AtomicBool,
+    /// Whether a RESP3 connection has got through its whole setup.
+    has_completed_setup: AtomicBool,
     /// Until this time, the server is assumed not to support RESP3.
     resp2_until: Mutex<Option<Instant>>,
     /// Throttles the warning that the server does not support user names.
@@ -84,21 +86,22 @@ impl Connector {
         if *self.protocols.resp2_until.lock() > Some(Instant::now()) {
             return resp2().await;
         }
-        let is_unproven = || !self.protocols.has_spoken_resp3.load(Ordering::Relaxed);
+        let known = &self.protocols;
         let provisional = |mut connection: Connection, why| {
             connection.is_provisional = true;
             Ok(self.fall_back_to(connection, why))
         };
         let mut outcome = self.open_resp3(target, Publish::Pipelined, deadline).await;
-        if let Err(HelloFailed(_)) = outcome {
-            // This also finds the cause of an outage. redis-rs loses the error of a server that hangs up.
+        let may_lack_hello = || !known.has_accepted_hello.load(Ordering::Relaxed);
+        if matches!(outcome, Err(HelloFailed(_))) && may_lack_hello() {
             let mut connection = resp2().await?;
-            if !say_hello(&connection, settings, deadline).await? && is_unproven() {
+            if !say_hello(&connection, settings, deadline).await? && may_lack_hello() {
                 if connection.is_broken() {
                     connection = resp2().await?;
                 }
                 return provisional(connection, "the server does not accept HELLO");
             }
+            known.has_accepted_hello.store(true, Ordering::Relaxed);
         }
         let has_hung_up = matches!(outcome, Err(HungUp(_)));
         if let Err(HelloFailed(_) | HungUp(_)) = outcome {
@@ -107,7 +110,8 @@ impl Connector {
         }
         match outcome {
             Ok(connection) => {
-                (self.protocols.has_spoken_resp3).store(true, Ordering::Relaxed);
+                known.has_accepted_hello.store(true, Ordering::Relaxed);
+                known.has_completed_setup.store(true, Ordering::Relaxed);
                 Ok(connection)
             }
             Err(Refused(why)) => {
@@ -115,7 +119,7 @@ impl Connector {
                 *self.protocols.resp2_until.lock() = Some(Instant::now() + RESP3_RETRY_AFTER);
                 Ok(self.fall_back_to(connection, why))
             }
-            Err(HungUp(_)) if has_hung_up && is_unproven() => {
+            Err(HungUp(_)) if has_hung_up && !known.has_completed_setup.load(Ordering::Relaxed) => {
                 let why = "the server closes RESP3 connections during their setup";
                 provisional(resp2().await?, why)
             }
@@ -147,6 +151,9 @@ impl Connector {
         loop {
             let settings = target.dialler.info.redis_settings().clone();
             let has_password = settings.password().is_some();
+            // redis-rs would send `CLIENT SETINFO` along with `HELLO`, and report a hang-up on either
+            // in the same way, even if `HELLO` has got an error that explains it.
+            let settings = settings.set_skip_set_lib_name();
             let connected = self.connect(target, settings, deadline).await?;
             let mut connection = connected.map_err(|error| match Resp3Refusal::of(&error) {
                 Some(Resp3Refusal::Known) => Resp3Error::Refused(UNSUPPORTED),
