@@ -113,6 +113,22 @@ async fn p1_so_does_a_locker_that_follows_one_without_a_grace_period() {
 }
 
 #[tokio::test]
+async fn p1_so_does_a_process_whose_only_write_to_the_old_master_comes_too_late_to_count() {
+    let set = start();
+    let (old, new) = (&set.servers[0], &set.servers[1]);
+    let [holders, rivals_address] = [(); 2].map(|()| address_of(old));
+    let holder = connect(Locker::builder(), &holders).await;
+    let rival = connect(Locker::builder(), &rivals_address).await;
+    new.promote();
+    let guards = hold(each_kind(&holder)).await;
+    holders.redirect_to(new.port);
+    rivals_address.redirect_to(new.port);
+    follow(&rival, new).await;
+    assert_eq!(overlaps(&guards, rivals(&rival)).await, 0);
+    assert_eq!(grace_events(&rivals_address).len(), 1);
+}
+
+#[tokio::test]
 async fn neither_a_replicas_restart_nor_a_failover_after_a_confirmed_write_pauses_locks() {
     let mut set = start();
     let address = address_of(&set.servers[0]);

@@ -9,7 +9,7 @@
 //! Until it has loaded its data, or a load balancer has admitted it, holders cannot ask it either.
 //!
 //! A replica that was promoted while the old master still granted locks lacks their keys too. We know of
-//! such locks if we have just taken or renewed one ourselves. Their holders find out at their next renewal.
+//! such locks if it has just taken an unconfirmed write from us. Their holders find out at their next renewal.
 //!
 //! A closed connection is no sign of a restart, because proxies close idle ones. Each new connection asks
 //! the server instead. If it hides both its `run_id` and its uptime, we can only suspect a restart: when an
@@ -53,8 +53,8 @@ pub(crate) fn on_unavailable(server: &str) {
     STARTS.get().lock().address(server).last_outage = Some(Instant::now());
 }
 
-/// Records whether the latest write to the server has counted although its replica was missing.
-pub(super) fn on_write(server: &str, is_unreplicated: bool) {
+/// Records whether the server has taken its latest write without its replica.
+pub(crate) fn on_write(server: &str, is_unreplicated: bool) {
     if let Some(address) = STARTS.get().lock().0.get_mut(server) {
         address.last_unreplicated = is_unreplicated.then(Instant::now);
     }
@@ -93,7 +93,7 @@ struct Address {
     last: Option<Start>,
     /// When an attempt to connect last failed, unless one has succeeded since.
     last_outage: Option<Instant>,
-    /// When a write last counted without a replica, unless one has confirmed a write since.
+    /// When a write last went without a replica, unless one has confirmed a write since.
     last_unreplicated: Option<Instant>,
 }
 
@@ -200,7 +200,8 @@ impl Start {
             // Both uptimes are rounded.
             (None, Some(uptime)) => {
                 let growth = uptime.saturating_sub(self.uptime.unwrap_or(0));
-                growth >= (now - self.seen).as_secs().cast_signed() - 1
+                let elapsed = (now - self.seen).as_secs().cast_signed();
+                (elapsed - 1..=elapsed + 2).contains(&growth)
             }
             (None, None) => {
                 let both = info.interpreter.as_ref().zip(self.interpreter.as_ref());
