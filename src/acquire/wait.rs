@@ -81,17 +81,17 @@ impl Wait {
         fault: Fault,
         key: &Arc<str>,
     ) -> Result<Instant, Error> {
+        let grace = InGrace::of(&fault);
         // A call that does not wait for a holder does not wait out an explicit `restart_grace` either.
-        let is_refused_for_now =
-            InGrace::of(&fault).is_some_and(|grace| grace.is_explicit) && self.is_over();
-        let Some(retry_at) = budget.next_try(&fault).filter(|_| !is_refused_for_now) else {
-            return Err(fault.into_error(Some(key)));
-        };
-        if let Some(failing_for) = budget.failing_for() {
+        let is_refused_for_now = grace.is_some_and(|grace| grace.is_explicit) && self.is_over();
+        let retry_at = budget.next_try(&fault).filter(|_| !is_refused_for_now);
+        let failing_for = budget.failing_for().unwrap_or_default();
+        if !fault.permanent && grace.is_none() {
             core.on_outage(key, Access::Create, &fault, failing_for);
-            if failing_for >= COUNT_OUTAGE_AFTER {
-                record(Measurement::Problem(Problem::Outage));
-            }
+        }
+        let retry_at = retry_at.ok_or_else(|| fault.into_error(Some(key)))?;
+        if failing_for >= COUNT_OUTAGE_AFTER {
+            record(Measurement::Problem(Problem::Outage));
         }
         Ok(retry_at)
     }

@@ -17,7 +17,7 @@ use crate::telemetry::events::event;
 use crate::telemetry::throttle::Throttle;
 use crate::util::fork::PerProcess;
 
-/// An outage is reported once a call or a lease has met it for this long.
+/// An outage is reported once it has lasted this long.
 const LONG_OUTAGE: Duration = Duration::from_secs(1);
 /// The minimum time between two outage reports for the same server.
 const OUTAGE_REPORT_PAUSE: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ pub(super) struct Outage {
 }
 
 impl LockerCore {
-    /// Records that requests for `key` have been failing for `silent`, and warns if that is long.
+    /// Records that requests for `key` have been failing for `silent`, and warns if the outage is long.
     pub(crate) fn on_outage(
         &self,
         key: &Arc<str>,
@@ -47,13 +47,13 @@ impl LockerCore {
     ) {
         static SERVERS: PerProcess<Throttle<Arc<str>>> =
             PerProcess::new(|| Throttle::every(OUTAGE_REPORT_PAUSE));
-        let is_due = silent >= LONG_OUTAGE && SERVERS.get().allows(Arc::clone(&fault.server));
         let now = Instant::now();
         let mut outages = self.outages.lock();
         let same_server = |it: &mut Outage| self.backend.shares_server(&it.key, key);
         let earlier = outages.extract_if(.., same_server).next();
         let recent = (earlier.as_ref()).filter(|it| now < it.last_failure + MAX_FAILURE_GAP);
         let since = recent.map_or(now, |it| it.since).min(now - silent);
+        let is_due = now - since >= LONG_OUTAGE && SERVERS.get().allows(Arc::clone(&fault.server));
         let reported = is_due.then(|| Arc::clone(&fault.server));
         outages.push(Outage {
             key: Arc::clone(key),

@@ -104,25 +104,37 @@ async fn a_failover_in_a_cluster_is_logged_once() {
 }
 
 #[tokio::test]
-async fn an_outage_is_measured_across_calls_and_its_end_is_logged_once() {
+async fn an_outage_that_outlasts_each_call_is_logged_and_so_is_its_end() {
+    let server = Server::start();
+    let lock = connect(server.url()).await.mutex("k");
+    server.freeze();
+    let began = Instant::now();
+    while logs::count(&name(&server), "server_silent") == 0 {
+        assert!(began.elapsed() < DEADLINE, "the outage should be logged");
+        lock.try_lock_for(SECOND / 4).await.unwrap_err();
+    }
+    server.thaw();
+    lock_once(&lock).await;
+    lock_once(&lock).await;
+    assert_eq!(logs::count(&name(&server), RECOVERED), 1);
+}
+
+#[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn a_repeated_warning_has_the_length_of_the_outage() {
     let mut server = Server::start();
     let lock = connect(server.url()).await.mutex("k");
     server.kill();
-    lock.try_lock_for(SECOND / 2).await.unwrap_err();
+    let warnings = || logs::server_lines(&name(&server), "server_silent");
     let began = Instant::now();
-    while began.elapsed() < 2 * SECOND {
-        lock.try_lock_for(SECOND / 2).await.unwrap_err();
+    while warnings().len() < 2 {
+        assert!(began.elapsed() < DEADLINE, "the warning should be repeated");
+        lock.try_lock_for(2 * SECOND).await.unwrap_err();
     }
-    let call = wait_for(&lock);
-    let warning = until_event("server_silent", &name(&server)).await.remove(0);
+    let warning = warnings().remove(1);
     let (_, silent) = warning.split_once("silent=").unwrap();
     let silent: f64 = silent.trim().strip_suffix('s').unwrap().parse().unwrap();
-    assert!(silent >= 2.5, "{warning}");
-
-    server.restart();
-    done(call).await.unlock().await.unwrap();
-    lock_once(&lock).await;
-    assert_eq!(logs::count(&name(&server), RECOVERED), 1);
+    assert!(silent >= 10.0, "{warning}");
 }
 
 #[tokio::test]
