@@ -155,6 +155,8 @@ async fn p14_a_wait_behind_a_batch_does_not_confirm_the_scripts_that_replace_it(
     }
     assert!(locker.mutex("0").try_lock().await.unwrap().is_none());
     assert!(locker.mutex("1").try_lock().await.unwrap().is_none());
+    // Otherwise, new names are expected to be taken too.
+    let _free = locker.mutex("free").lock().await.unwrap();
     freeze_when_caught_up(&pair.master, &pair.replica).await;
 
     // The first two calls write nothing, but make the others join a batch, whose script is unknown.

@@ -47,8 +47,8 @@ async fn p13_a_short_lease_survives_a_connection_that_goes_silent() {
         let link = Proxy::in_front_of(pair.master.port);
         let locker = Locker::builder().ttl(ttl).connect(link.url()).await;
         let guard = locker.unwrap().mutex(unique_key()).lock().await.unwrap();
-        sleep(ttl).await;
-        link.go_silent_after("EVAL");
+        sleep(ttl + ttl / 180 * number).await;
+        link.blackhole_connections();
         sleep(2 * ttl).await;
         guard.is_lost()
     };
