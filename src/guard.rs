@@ -56,7 +56,7 @@ use crate::types::options::clamp_timeout;
 /// If you leak a guard with [`std::mem::forget`], its lease is renewed until the process exits.
 ///
 /// If you drop guards faster than Redis can release them, new calls to acquire a lock
-/// [have to wait](crate::guide::primitives#backpressure).
+/// [have to wait](crate::guide::busy_locks#backpressure).
 ///
 /// # Limits
 ///

@@ -91,9 +91,10 @@ pub mod guide {
     }
 
     chapters! {
-        basics benchmarks choosing data deployments failures fencing host_programs kubernetes
-        maintenance other_libraries patterns pitfalls porting primitives production promises
-        shutting_down testing with_lock
+        basics benchmarks busy_locks choosing cluster data deployments failures fencing
+        host_programs kubernetes maintenance one_address one_server other_libraries patterns
+        pitfalls porting primitives production promises quorum sentinel shutting_down testing
+        with_lock
         // Rustdoc cannot link to a file, so the page includes the alerting rules instead.
         observing + concat!(
             "## The rule file\n```yaml\n", include_str!("../docs/alerts.yml"), "```"

@@ -148,7 +148,7 @@ impl Lock {
     /// # Cancel safety
     ///
     /// Cancelling this call makes you lose your place in the queue, although this locker's next
-    /// waiter can [inherit it](crate::guide::primitives#busy-locks). It [does not leave a key
+    /// waiter can [inherit it](crate::guide::busy_locks). It [does not leave a key
     /// behind](crate::guide::promises#p10-no-leak).
     ///
     /// If you stop polling the future without dropping it, it delays other waiters by up to 3 s, or
@@ -256,7 +256,7 @@ impl Lock {
     /// quorum](Self::try_lock).
     ///
     /// If you need a stricter limit, wrap the call in [`tokio::time::timeout`]. On a
-    /// [busy lock](crate::guide::primitives#busy-locks), that can keep every call from being served.
+    /// [busy lock](crate::guide::busy_locks), that can keep every call from being served.
     ///
     /// # Errors
     ///
@@ -265,7 +265,7 @@ impl Lock {
     /// `None`, unless [a guard or another attempt was in its
     /// way](crate::guide::promises#p13-trouble-is-not-loss). It also returns that error if `limit`
     /// elapses while the call is still [waiting for queued
-    /// releases](crate::guide::primitives#backpressure).
+    /// releases](crate::guide::busy_locks#backpressure).
     ///
     /// # Examples
     ///
@@ -633,7 +633,7 @@ impl Lock {
     ///
     /// At the end of this window, the lock goes to the next waiting locker. If there is none, a new
     /// window starts. The guide explains how to [choose a window for a busy
-    /// lock](crate::guide::primitives#busy-locks). After 100 holders, the window pauses for one
+    /// lock](crate::guide::busy_locks). After 100 holders, the window pauses for one
     /// round trip to reserve more fencing tokens. On a quorum, it ends there.
     ///
     /// A lease is only handed to a task that uses the same TTL, `renew_every` and

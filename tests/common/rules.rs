@@ -11,52 +11,60 @@ use testkit::{NO_GRACE, Server};
 /// The key that the documented rules apply to.
 pub const KEY: &str = "lock:invoice:42";
 
-const PAGE: &str = include_str!("../../docs/data.md");
+const DATA: &str = include_str!("../../docs/data.md");
 
-/// Returns the words of the rule for "One server", for "A sentinel", or for a row in the table of
-/// additions.
+const QUORUM: &str = "A server of a quorum";
+
+/// Returns the shell command that a deployment's page prints to create the user.
+pub fn printed_command(purpose: &str) -> &'static str {
+    let (page, position) = match purpose {
+        "One server" => (include_str!("../../docs/one_server.md"), 1),
+        "Replicas behind one address" => (include_str!("../../docs/one_address.md"), 1),
+        "A master behind sentinels" => (include_str!("../../docs/sentinel.md"), 1),
+        "A sentinel" => (include_str!("../../docs/sentinel.md"), 2),
+        "A server of a cluster" => (include_str!("../../docs/cluster.md"), 1),
+        QUORUM => (include_str!("../../docs/quorum.md"), 1),
+        _ => panic!("the guide has no ACL rule for {purpose:?}"),
+    };
+    let (_, section) = page
+        .split_once("\n## The ACL rule\n")
+        .expect("the page should have the heading \"The ACL rule\"");
+    let block = section.split("```sh\n").nth(position);
+    let block = block.expect("the section should have a shell command");
+    block.split("```").next().unwrap()
+}
+
+/// Returns the words of a printed rule, with its key patterns narrowed to the keys of [`KEY`], so
+/// that a test can tell which keys are needed.
 pub fn rule(purpose: &str) -> Vec<String> {
-    match purpose {
-        "One server" => block_under("## Permissions"),
-        "A sentinel" => block_under("### On a sentinel"),
-        _ => {
-            let not_needed = cell(purpose, 2);
-            let mut words = rule("One server");
-            words.retain(|word| !not_needed.contains(word));
-            words.extend(additions(purpose));
-            words
-        }
+    if purpose == "Listing locks" {
+        return [rule("One server"), additions(purpose)].concat();
     }
+    let (_, words) = printed_command(purpose)
+        .split_once("'>secret'")
+        .expect("the rule should follow the password");
+    let last = match purpose {
+        QUORUM => "fence-owner",
+        _ => "lock-weights",
+    };
+    let companions = ["fence", "lock-queue", "lock-waiters", last];
+    let words = words.split_whitespace().filter(|word| *word != "\\");
+    words
+        .flat_map(|word| match word.trim_matches('\'') {
+            "~lock:*" => vec![format!("~{KEY}")],
+            "~{lock:*" => companions.map(|name| format!("~{{{KEY}}}:{name}")).into(),
+            word => vec![word.to_owned()],
+        })
+        .collect()
 }
 
-/// Returns the words that a row in the table adds to the rule for a single server.
+/// Returns the words that a feature adds to a rule: the first code span in its row of the table.
 pub fn additions(purpose: &str) -> Vec<String> {
-    cell(purpose, 1)
-}
-
-/// Returns the words in the first text block under a heading.
-fn block_under(heading: &str) -> Vec<String> {
-    let (_, section) = PAGE
-        .split_once(&format!("\n{heading}\n"))
-        .unwrap_or_else(|| panic!("the guide should have the heading {heading:?}"));
-    let (_, block) = section
-        .split_once("```text\n")
-        .expect("the guide should have a text block with an ACL rule under the heading");
-    let (words, _) = block
-        .split_once("```")
-        .expect("the guide's text block with the ACL rule should be closed");
-    words.split_whitespace().map(str::to_owned).collect()
-}
-
-/// Returns the words in the first code span of a cell in the table of additions.
-fn cell(purpose: &str, column: usize) -> Vec<String> {
     let start = format!("| {} |", purpose.to_lowercase());
-    let row = PAGE.lines().find(|line| line.starts_with(&start));
+    let row = DATA.lines().find(|line| line.starts_with(&start));
     let row =
         row.unwrap_or_else(|| panic!("the guide's ACL table should have a row for {purpose:?}"));
-    let cell = row.split(" |").nth(column).unwrap();
-    let code = cell.split('`').nth(1).unwrap_or_default();
-    let words = code.split_whitespace();
+    let words = row.split('`').nth(1).unwrap().split_whitespace();
     words.map(|word| word.replace("\\|", "|")).collect()
 }
 

@@ -1,4 +1,4 @@
-//! The guide's `charge`, whose caller must not repeat a charge because its release failed.
+//! The guide's `save`, whose caller must not repeat a write because its release failed.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -9,38 +9,38 @@ use tokio::sync::RwLock;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-include!("../guide/charge.rs");
+include!("../guide/save.rs");
 
-static CHARGES: AtomicUsize = AtomicUsize::new(0);
+static WRITES: AtomicUsize = AtomicUsize::new(0);
 /// The database does not reply while this is locked for writing.
 static REPLIES: RwLock<()> = RwLock::const_new(());
 
 async fn write_to_database() {
-    CHARGES.fetch_add(1, Ordering::Relaxed);
+    WRITES.fetch_add(1, Ordering::Relaxed);
     drop(REPLIES.read().await);
 }
 
 #[test]
 fn the_tested_example_is_the_one_in_the_guide() {
     assert!(
-        include_str!("../../docs/pitfalls.md").contains(include_str!("../guide/charge.rs")),
-        "copy `charge` from docs/pitfalls.md to tests/guide/charge.rs"
+        include_str!("../../docs/pitfalls.md").contains(include_str!("../guide/save.rs")),
+        "copy `save` from docs/pitfalls.md to tests/guide/save.rs"
     );
 }
 
 #[tokio::test]
-async fn an_outage_at_the_release_does_not_charge_a_customer_twice() {
+async fn an_outage_at_the_release_does_not_repeat_a_write() {
     const CUSTOMERS: usize = 10;
     let server = Server::start();
     let link = Proxy::in_front_of(server.port);
     let builder = Locker::builder().ttl(2 * DEADLINE).outage_limit(DEADLINE);
     let locker = builder.connect(link.url()).await.unwrap();
     let locks = (0..CUSTOMERS).map(|customer| locker.mutex(format!("customer:{customer}")));
-    let charges = || CHARGES.load(Ordering::Relaxed);
+    let writes = || WRITES.load(Ordering::Relaxed);
 
     let replies = REPLIES.write().await;
-    let (outcomes, ()) = tokio::join!(join_all(locks.clone().map(charge)), async {
-        eventually("every customer is charged", || charges() == CUSTOMERS).await;
+    let (outcomes, ()) = tokio::join!(join_all(locks.clone().map(save)), async {
+        eventually("every customer is saved", || writes() == CUSTOMERS).await;
         link.refuse();
         drop(replies);
     });
@@ -48,8 +48,8 @@ async fn an_outage_at_the_release_does_not_charge_a_customer_twice() {
 
     for (lock, outcome) in locks.zip(outcomes) {
         if outcome.is_err() {
-            charge(lock).await.unwrap();
+            save(lock).await.unwrap();
         }
     }
-    assert_eq!(charges(), CUSTOMERS);
+    assert_eq!(writes(), CUSTOMERS);
 }

@@ -25,8 +25,8 @@ fn the_tested_examples_are_the_ones_in_the_guide() {
         include_str!("../guide/separate_writes.rs"),
     ] {
         assert!(
-            include_str!("../../docs/primitives.md").contains(example),
-            "copy the example from docs/primitives.md to tests/guide: {example}"
+            include_str!("../../docs/busy_locks.md").contains(example),
+            "copy the example from docs/busy_locks.md to tests/guide: {example}"
         );
     }
 }

@@ -229,7 +229,7 @@ async fn connecting_does_not_stall_behind_a_sidecar_that_hangs_up_while_it_start
 
 /// Returns the commands that the guide recommends for closing the connections to the old master.
 fn documented_kill_commands() -> Vec<Vec<&'static str>> {
-    let code = include_str!("../../../docs/maintenance.md").split('`');
+    let code = include_str!("../../../docs/one_address.md").split('`');
     let kills = code.filter(|code| code.starts_with("CLIENT KILL"));
     kills.map(|kill| kill.split(' ').collect()).collect()
 }

@@ -335,8 +335,9 @@ async fn p1_no_acquire_release_or_commit_reaches_the_old_master_during_a_failove
 
 /// Runs the guide's command for a manual failover, and returns whether it has succeeded.
 fn run_documented_failover(master: &Server, sentinel: &Server) -> bool {
-    let page = include_str!("../../../docs/maintenance.md");
-    let (_, rest) = page.split_once("```sh\n").unwrap();
+    let page = include_str!("../../../docs/sentinel.md");
+    let (_, section) = page.split_once("## How to restart it").unwrap();
+    let (_, rest) = section.split_once("```sh\n").unwrap();
     let (script, _) = rest.split_once("```").unwrap();
     let script = script
         .replace("redis-cli", cli_program())

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::common::descriptors::reserve_descriptors;
 use crate::common::waiters::{each_kind, until_renewed, within};
 
-const GUIDE: &str = include_str!("../../../docs/production.md");
+const GUIDE: &str = include_str!("../../../docs/sentinel.md");
 /// The default TTL, which the setup is designed for.
 const TTL: Duration = Duration::from_secs(10);
 /// Longer than promoting a replica takes, unless the sentinels split their vote. It leaves time for a
@@ -23,16 +23,19 @@ const PROMOTED_WITHIN: Duration = Duration::from_millis(4_500);
 /// The total must stay below the guide's setting.
 const REPLACED_EARLIER: usize = 90;
 
-/// Returns the servers' configuration and the sentinels' settings from the guide's table of setups.
-fn documented_setup() -> (String, Vec<&'static str>) {
-    let row = GUIDE.lines().find(|line| line.starts_with("| Sentinel |"));
-    let cell = row.unwrap().split('|').nth(2).unwrap();
-    let is_for_sentinels = |setting: &&str| {
-        setting.starts_with("down-after-milliseconds") || setting.starts_with("parallel-syncs")
-    };
-    let settings = cell.split('`').skip(1).step_by(2);
-    let (sentinels, servers): (Vec<_>, Vec<_>) = settings.partition(is_for_sentinels);
-    (servers.join("\n") + "\n", sentinels)
+/// Returns the servers' configuration and the sentinels' settings from the guide.
+fn documented_setup() -> (String, Vec<String>) {
+    let (_, section) = GUIDE.split_once("## What to set").unwrap();
+    let mut blocks = section.split("```text\n").skip(1);
+    let mut next_block = || blocks.next().unwrap().split("```").next().unwrap().lines();
+    // Redis 6 does not start with this setting, and no server is shut down here.
+    let servers = next_block().filter(|line| !line.starts_with("shutdown-timeout"));
+    let sentinels = next_block().filter_map(|line| {
+        let (name, value) = line.strip_prefix("sentinel ")?.split_once(" mymaster ")?;
+        (name != "monitor").then(|| format!("{name} {value}"))
+    });
+    let configuration = servers.map(|line| format!("{line}\n")).collect();
+    (configuration, sentinels.collect())
 }
 
 /// Makes a port behave like a host that is gone. The first connection fills the listen queue, and
@@ -62,6 +65,7 @@ async fn until_sentinels_see_replicas(set: &Sentinels, count: usize) {
 /// Returns `false` if the sentinels did not promote a replica, so that nothing was checked.
 async fn replace_replicas_and_fail_over() -> bool {
     let (configuration, settings) = documented_setup();
+    let settings: Vec<_> = settings.iter().map(String::as_str).collect();
     let mut set = Sentinels::plain(&configuration, &settings);
     let builder = Locker::builder().wait_for_replicas(1);
     let locker = builder.sentinel(set.urls(), MASTER).await.unwrap();

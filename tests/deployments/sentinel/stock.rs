@@ -1,4 +1,4 @@
-//! What `docs/production.md` recommends for a stock Sentinel: no server settings and no options.
+//! What `docs/sentinel.md` recommends for a stock Sentinel: no server settings and no options.
 
 use std::time::{Duration, Instant};
 

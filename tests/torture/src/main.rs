@@ -137,7 +137,7 @@ struct Arguments {
 enum Role {
     /// Test planned maintenance (restarts and manual failovers) while locks are in use
     ///
-    /// The servers use only the settings that docs/production.md recommends. Prints how each
+    /// The servers use only the settings that the guide recommends. Prints how each
     /// maintenance step affected the locks, and exits with an error if the effect was worse than
     /// that page says.
     Day(day::Arguments),

@@ -8,7 +8,8 @@
 //! We therefore watch each parent until it has had its chance to react, and resume it again if it
 //! stops. Watching for any longer would also resume a process that the user stops on purpose.
 //!
-//! A wrapper that `hidepid` hides from us may not be resumed.
+//! A wrapper that `hidepid` hides from us may not be resumed, and sudo(8) may need a second `fg`.
+//! Resuming a job resumes all of its processes, even one that the user had stopped before.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

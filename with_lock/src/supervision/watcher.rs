@@ -10,7 +10,8 @@
 //!   job until with_lock resumes it. This is a last resort, because the job can notice:
 //!   su(1) stops itself when its child stops, and a shell with job control moves on. While
 //!   with_lock is running, the watcher therefore leaves the end of the lease to it.
-//! * with_lock kills the watcher when it no longer needs it.
+//! * with_lock kills the watcher when it no longer needs it. If another process does, with_lock
+//!   terminates the job, and on Linux the command can receive `SIGTERM` twice.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -32,7 +32,7 @@ mod work_that_outlives_its_future {
 
     type Error = Box<dyn std::error::Error + Send + Sync>;
 
-    include!("../../../guide/charge.rs");
+    include!("../../../guide/save.rs");
     include!("../../../guide/export.rs");
 
     /// Like a real `COMMIT`, this continues if its future is dropped.
@@ -45,9 +45,9 @@ mod work_that_outlives_its_future {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn charges_never_overlap() {
+    async fn saves_never_overlap() {
         for seed in SEEDS {
-            let handler = |locker: Locker| charge(locker.mutex(KEY));
+            let handler = |locker: Locker| save(locker.mutex(KEY));
             for response in serve_impatient_clients(seed, handler).await {
                 assert!(response.is_ok(), "seed {seed}: {response:?}");
             }

@@ -25,7 +25,7 @@ use work::Work;
 
 #[derive(Args)]
 pub struct Arguments {
-    /// Redis deployment to test, from the setups in docs/production.md
+    /// Redis deployment to test, from the setups in the guide
     setup: Setup,
     /// How long a server stays down during a restart
     ///
@@ -52,7 +52,7 @@ pub fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
         println!("VIOLATION {problem}");
     }
     if !problems.is_empty() {
-        return Err("maintenance disrupted the locks more than docs/maintenance.md allows".into());
+        return Err("maintenance disrupted the locks more than the guide allows".into());
     }
     println!("no violations found");
     Ok(())

@@ -1,4 +1,4 @@
-//! The operator's routine for each setup, following "Planned maintenance" in `docs/maintenance.md`.
+//! The operator's routine for each setup, following "How to restart it" on its page of the guide.
 //!
 //! The effect of every command is awaited or checked, because the locks could look healthy simply
 //! because a command did nothing.
@@ -325,7 +325,11 @@ mod tests {
     #[test]
     fn client_commands_match_the_guide() {
         // A command ends with its code span, or with its part of a shell command line.
-        let pieces = include_str!("../../../../docs/maintenance.md").split(['`', '&', '\n']);
+        let pages = concat!(
+            include_str!("../../../../docs/sentinel.md"),
+            include_str!("../../../../docs/one_address.md"),
+        );
+        let pieces = pages.split(['`', '&', '\n']);
         let commands = pieces.filter_map(|piece| Some(piece[piece.find("CLIENT ")?..].trim_end()));
         let in_guide: Vec<_> = commands.collect();
         let mut sent = vec![format!("CLIENT PAUSE {WRITE_PAUSE} WRITE")];

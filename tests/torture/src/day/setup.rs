@@ -1,4 +1,5 @@
-//! The setups from `docs/production.md`. A test checks that they match the table there.
+//! The setups under "What to set" on each deployment's page of the guide. A test checks that they
+//! match.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ pub enum Setup {
 }
 
 impl Setup {
-    /// Returns the name used in the first column of the guide's table.
+    /// Returns the name that the report uses.
     pub fn name(self) -> &'static str {
         match self {
             Self::Persistent => "one server with its data",
@@ -87,43 +88,52 @@ impl Setup {
 mod tests {
     use super::*;
 
-    const GUIDE: &str = include_str!("../../../../docs/production.md");
-
-    /// Returns the cells of each row in the guide's table of setups.
-    fn rows() -> Vec<Vec<&'static str>> {
-        let lines = GUIDE.lines();
-        let table = lines.skip_while(|line| !line.starts_with("| deployment | servers |"));
-        let rows = table.skip(2).take_while(|line| line.starts_with('|'));
-        let cells = |row: &'static str| row.split('|').skip(1).map(str::trim).collect();
-        rows.map(cells).collect()
+    /// Returns the section "What to set" of the setup's page.
+    fn section(setup: Setup) -> &'static str {
+        let page = match setup {
+            Setup::Persistent | Setup::Volatile => include_str!("../../../../docs/one_server.md"),
+            Setup::Sentinel => include_str!("../../../../docs/sentinel.md"),
+            Setup::OneAddress => include_str!("../../../../docs/one_address.md"),
+            Setup::Cluster => include_str!("../../../../docs/cluster.md"),
+            Setup::Quorum => include_str!("../../../../docs/quorum.md"),
+        };
+        let (_, rest) = page.split_once("\n## What to set\n").unwrap();
+        rest.split("\n## ").next().unwrap()
     }
 
-    fn code_in(cell: &str) -> Vec<&str> {
-        cell.split('`').skip(1).step_by(2).collect()
+    /// Returns a block of settings in that section, and the text that introduces it.
+    fn block(setup: Setup, position: usize) -> (&'static str, &'static str) {
+        let parts: Vec<_> = section(setup).split("```").collect();
+        let settings = parts[2 * position + 1].strip_prefix("text\n").unwrap();
+        (parts[2 * position], settings)
     }
 
     #[test]
-    fn setups_match_the_table_in_the_guide() {
-        assert!(GUIDE.contains(&format!("Set `{COMMON_SETTING}` in all of them")));
-        assert!(GUIDE.contains(&format!("for the default TTL of {} s", TTL.as_secs())));
-        let (rows, setups) = (rows(), Setup::value_variants());
-        assert_eq!(rows.len(), setups.len());
-        for (row, setup) in rows.iter().zip(setups) {
-            assert_eq!(row[0], setup.name());
-            let settings = [setup.sentinel_settings(), &setup.server_settings()].concat();
-            let mut documented = code_in(row[1]);
-            if row[1].starts_with("the same as for Sentinel") {
-                let sentinel = rows.iter().find(|row| row[0] == Setup::Sentinel.name());
-                documented.extend(code_in(sentinel.unwrap()[1]));
-            }
-            assert_eq!(documented, settings, "{setup:?}");
-            let builder = match code_in(row[2])[..] {
-                [] => Locker::builder(),
-                [".restart_grace(ttl)"] => Locker::builder().restart_grace(TTL),
-                [".wait_for_replicas(1)"] => Locker::builder().wait_for_replicas(1),
-                ref other => panic!("the guide has unknown options for {setup:?}: {other:?}"),
+    fn setups_match_the_guide() {
+        let common = include_str!("../../../../docs/production.md");
+        assert!(common.contains(&format!("for the default TTL of {} s", TTL.as_secs())));
+        for &setup in Setup::value_variants() {
+            let (text, settings) = block(setup, usize::from(setup == Setup::Volatile));
+            // Redis 6 does not start with this setting, so the setups leave it out.
+            let settings = settings.replace("shutdown-timeout 2\n", "");
+            assert_eq!(settings, setup.configuration(), "{setup:?}");
+
+            let builder = if text.contains("wait_for_replicas=1` to the URL") {
+                Locker::builder().wait_for_replicas(1)
+            } else if text.contains("`restart_grace` to your longest TTL") {
+                Locker::builder().restart_grace(TTL)
+            } else {
+                Locker::builder()
             };
-            assert_eq!(format!("{builder:?}"), format!("{:?}", setup.builder()));
+            let expected = format!("{:?}", setup.builder());
+            assert_eq!(format!("{builder:?}"), expected, "{setup:?}");
         }
+
+        let (_, sentinels) = block(Setup::Sentinel, 1);
+        let after_monitor = sentinels.lines().skip(1);
+        let documented: Vec<_> = after_monitor
+            .map(|line| line.replace("sentinel ", "").replace("mymaster ", ""))
+            .collect();
+        assert_eq!(documented, Setup::Sentinel.sentinel_settings());
     }
 }
