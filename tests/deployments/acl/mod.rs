@@ -4,6 +4,7 @@
 mod forbidden_hello;
 
 use std::collections::BTreeSet;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -612,6 +613,58 @@ async fn check_suffices(deployment: &impl Deployment) {
     }
     drop((a, b));
     until_only_counters_are_left(&deployment.lock_servers()).await;
+}
+
+/// Creates the user by running a page's command in a shell, with its key patterns as they are
+/// printed, and then uses every kind of lock.
+async fn check_printed_command(deployment: &impl Deployment, purpose: &str) {
+    for server in deployment.servers() {
+        if !server.has_users() || !server.has_channel_acls() {
+            return report_skip("the server has no channel permissions");
+        }
+        let mut script = printed_command(purpose)
+            .replace("redis-cli", cli_program())
+            .replace(" -p 26379", "")
+            .replace("-h HOST", &format!("-p {}", server.port))
+            .replace("locks on '>secret'", "ann reset on '>pw'");
+        if script.contains("+spublish") && is_before_redis_7(server) {
+            script = script.replace("+ssubscribe +spublish", "+subscribe +publish");
+        }
+        let output = Command::new("sh").args(["-c", &script]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    let a = deployment.locker().await.unwrap();
+    let b = deployment.locker().await.unwrap();
+    exercise_all_operations(deployment, &a, &b).await;
+}
+
+#[tokio::test]
+async fn the_printed_command_creates_the_user_on_one_server() {
+    check_printed_command(&One(Server::start()), "One server").await;
+}
+
+#[tokio::test]
+async fn the_printed_command_creates_the_user_behind_one_address() {
+    let purpose = "Replicas behind one address";
+    assert_eq!(rule(purpose), rule("One server"));
+    let mut servers = Replicated::start(1).servers;
+    check_printed_command(&One(servers.remove(0)), purpose).await;
+}
+
+#[tokio::test]
+async fn the_printed_commands_create_the_users_for_sentinel() {
+    check_printed_command(&Watched::start(false), OF_A_MASTER).await;
+    check_printed_command(&Watched::start(true), OF_A_SENTINEL).await;
+}
+
+#[tokio::test]
+async fn the_printed_command_creates_the_user_in_a_cluster() {
+    check_printed_command(&Nodes::start(), "A server of a cluster").await;
+}
+
+#[tokio::test]
+async fn the_printed_command_creates_the_user_on_a_quorum() {
+    check_printed_command(&Quorum(Servers::start(3)), "A server of a quorum").await;
 }
 
 #[tokio::test]

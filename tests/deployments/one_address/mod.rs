@@ -4,3 +4,4 @@ mod demoted_master;
 mod moving_address;
 mod sharding_proxies;
 mod slots;
+mod swap;
