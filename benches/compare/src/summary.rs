@@ -160,53 +160,62 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
 /// a replica come first, because most production servers have one.
 pub fn readme_table(setting: &Setting, rows: &[Row]) -> Result<String> {
     let round_trip = text(setting.round_trip_millis);
-    let over_a_link =
-        format!("Without a replica, over a {round_trip} ms link, 1 task (locks per second)");
+    let over_a_link = |tasks| format!("{tasks}, no replica, {round_trip} ms round trip");
+    let contended = "4 processes that want one lock";
+    let rate = "locks per second";
     let lines = [
         (
-            &*over_a_link,
+            &*over_a_link("1 task"),
+            rate,
             (ScopedLink, "new names × 1", CYCLES_PER_SECOND),
         ),
         (
-            "The same with 256 tasks",
+            &*over_a_link("256 tasks"),
+            rate,
             (ScopedLink, "new names × 256", CYCLES_PER_SECOND),
         ),
         (
-            "Contended by 4 processes: handover time (ms)",
+            "16 tasks, no replica, on loopback",
+            rate,
+            (Scoped, "new names × 16", CYCLES_PER_SECOND),
+        ),
+        (
+            contended,
+            "ms between holders, lower is better",
             (HandOff, "4 processes × 4", HAND_OFF_MILLIS),
         ),
         (
-            "Contended by 4 processes: fairness (1 is perfect)",
+            contended,
+            "fairness, 1 is perfect",
             (HandOff, "4 processes × 4", JAINS_INDEX),
-        ),
-        (
-            "Uncontended, on loopback, 16 tasks (locks per second)",
-            (Scoped, "new names × 16", CYCLES_PER_SECOND),
         ),
     ];
     let mut table =
-        "| load | redlease | best other crate | which crate |\n|---|---:|---:|---|\n".to_owned();
-    let round_trip = text(setting.replica_round_trip_millis);
-    let with_a_replica = format!(
-        "Uncontended, {round_trip} ms to the master and {round_trip} ms to its replica, 1 task (locks per second)"
-    );
-    for (name, label) in [
-        (&*with_a_replica, "1 task"),
-        ("The same with 16 tasks", "16 tasks"),
-        ("The same with 256 tasks", "256 tasks"),
-    ] {
+        "| load | measure | redlease | best other crate |\n|---|---|---:|---|\n".to_owned();
+    let per_hop = format!(" ({} ms per hop)", text(setting.replica_round_trip_millis));
+    for (label, note) in [("1 task", &*per_hop), ("16 tasks", ""), ("256 tasks", "")] {
+        let name = format!("{label}, waiting for a replica{note}");
         let cells = find(rows, (ReplicaLink, label, CYCLES_PER_SECOND))
             .and_then(readme_cells_with_a_replica)
             .with_context(|| format!("no figures for the row '{name}'"))?;
-        writeln!(table, "| {name} | {cells} |")?;
+        writeln!(table, "| {name} | {rate} | {cells} |")?;
     }
-    for (name, wanted) in lines {
+    for (name, measure, wanted) in lines {
         let cells = find(rows, wanted)
             .and_then(readme_cells)
             .with_context(|| format!("no figures for the row '{name}'"))?;
-        writeln!(table, "| {name} | {cells} |")?;
+        writeln!(table, "| {name} | {measure} | {cells} |")?;
     }
     Ok(table)
+}
+
+/// Spells out a contender's setting, because the README does not explain the short names.
+fn readme_name(contender: Contender) -> &'static str {
+    match contender {
+        Contender::RslockEager => "rslock, retrying every 10 ms",
+        Contender::RedissunLargePool => "redissun, 64 connections",
+        other => other.name(),
+    }
 }
 
 const CONTENTION: &str = "\
@@ -301,10 +310,10 @@ fn readme_cells(row: &Row) -> Option<String> {
     let (best, _) = row.ratio?;
     let (ours, theirs) = (row.median(Contender::Redlease)?, row.median(best)?);
     Some(format!(
-        "{} | {} | {}",
+        "{} | {} ({})",
         text(ours),
         text(theirs),
-        best.name()
+        readme_name(best)
     ))
 }
 
@@ -315,10 +324,10 @@ fn readme_cells_with_a_replica(row: &Row) -> Option<String> {
         .filter_map(|peer| Some((peer, row.median(peer)?)))
         .max_by(|a, b| a.1.total_cmp(&b.1))?;
     Some(format!(
-        "{} | {} | {} (rslock does not wait: {})",
+        "{} | {} ({}); {} without waiting (rslock)",
         text(row.median(Contender::Redlease)?),
         text(theirs),
-        best.name(),
+        readme_name(best),
         text(row.median(Contender::Rslock)?),
     ))
 }
