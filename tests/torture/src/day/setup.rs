@@ -118,6 +118,7 @@ mod tests {
             let settings = settings.replace("shutdown-timeout 2\n", "");
             assert_eq!(settings, setup.configuration(), "{setup:?}");
 
+            let text = text.replace('\n', " ");
             let builder = if text.contains("wait_for_replicas=1` to the URL") {
                 Locker::builder().wait_for_replicas(1)
             } else if text.contains("`restart_grace` to your longest TTL") {
