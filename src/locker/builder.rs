@@ -311,9 +311,8 @@ impl Builder {
     ///
     /// Waiting for all replicas reduces availability. No lock can be acquired or renewed while any
     /// server is down, or after a failover until the old master has rejoined as a replica, which
-    /// takes about 10 s with Sentinel. For this reason, [the
-    /// guide](crate::guide::production#waiting-for-replicas) recommends waiting for one of two
-    /// replicas.
+    /// takes about 10 s with Sentinel. For this reason, prefer [waiting for one of two
+    /// replicas](crate::guide::production#waiting-for-replicas).
     ///
     /// Each acquire and renewal also takes a round trip from the master to its
     /// replicas. The same applies to `adopt`, `into_lease`, `downgrade`, `commit`,
