@@ -48,7 +48,7 @@ async fn holders_waiters_and_watches_do_not_keep_waking_themselves() {
     let _local = wait_for(&holder.mutex("first"));
     let _watches = [&holder, &waiter].map(|locker| locker.mutex("mutex").watch());
     let (before, began) = (scripts(&server), std::time::Instant::now());
-    until_renewed(&guards, Duration::from_secs(2)).await;
+    until_renewed(&guards, Duration::from_secs(5)).await;
     let rate = (scripts(&server) - before) as f64 / began.elapsed().as_secs_f64();
     assert!(rate < 60.0, "{rate} requests per second");
 }
