@@ -10,7 +10,7 @@ use testkit::{DEADLINE, Proxy, unique_key};
 use tokio::time::sleep;
 
 use super::{DAY, Pair, assert_unconfirmed, builder};
-use crate::common::waiters::within;
+use crate::common::waiters::{until_lost, until_renewed, within};
 
 /// Runs a call as a task on a busy runtime would: whatever it is waiting for has long happened.
 async fn poll_rarely<T>(call: impl Future<Output = T>) -> T {
@@ -37,25 +37,23 @@ async fn p13_a_connection_that_was_dropped_after_an_early_confirmation_is_replac
     guard.unwrap().unlock().await.unwrap();
 }
 
+/// A `WAIT` extends the timeouts on its connection, so a short lease could end before that is replaced.
 #[tokio::test]
-#[ignore = "extended: needs a prompt machine"]
-async fn p13_a_short_lease_survives_a_connection_that_goes_silent() {
+#[ignore = "extended: needs a prompt machine, but no other test covers this"]
+async fn p13_a_connection_that_has_timed_out_gets_no_further_wait() {
     let pair = Pair::start();
-    let ttl = Duration::from_secs(1);
-    let is_lost = async |number: u32| {
-        sleep(ttl / 10 * number).await;
-        let link = Proxy::in_front_of(pair.master.port);
-        let locker = Locker::builder().ttl(ttl).connect(link.url()).await;
-        let guard = locker.unwrap().mutex(unique_key()).lock().await.unwrap();
-        sleep(ttl + ttl / 180 * number).await;
-        link.blackhole_connections();
-        sleep(2 * ttl).await;
-        guard.is_lost()
-    };
-    let losses = join_all((0..60).map(is_lost)).await;
-    let losses = losses.into_iter().filter(|is_lost| *is_lost).count();
-    // Another test can stall one of them.
-    assert!(losses <= 1, "{losses} of 60 leases were lost");
+    let link = Proxy::in_front_of(pair.master.port);
+    let builder = Locker::builder().ttl(Duration::from_secs(3));
+    let locker = builder.connect(link.url()).await.unwrap();
+    let guard = locker.mutex("lock").lock().await.unwrap();
+    until_renewed([&guard], Duration::from_secs(3)).await;
+    link.swallow_replies();
+    link.record_requests();
+    until_lost(&guard).await;
+    let requests = link.requests_from("EVAL");
+    let count = |name| requests.iter().filter(|it| it.starts_with(name)).count();
+    assert!(count("EVAL") > 1, "the renewal should be repeated");
+    assert_eq!(count("WAIT"), 1);
 }
 
 #[tokio::test]
