@@ -197,11 +197,11 @@ impl Start {
             _ if self.usable_since.is_none() => true,
             _ if self.recent_periods(now) >= MAX_PERIODS_IN_A_ROW => true,
             (Some(_), None) => info.run_id == self.run_id,
-            // Both uptimes are rounded.
+            // Both uptimes are rounded, but rounding cannot make one fall.
             (None, Some(uptime)) => {
                 let growth = uptime.saturating_sub(self.uptime.unwrap_or(0));
                 let elapsed = (now - self.seen).as_secs().cast_signed();
-                (elapsed - 1..=elapsed + 2).contains(&growth)
+                growth >= 0 && (elapsed - 1..=elapsed + 2).contains(&growth)
             }
             (None, None) => {
                 let both = info.interpreter.as_ref().zip(self.interpreter.as_ref());
@@ -255,6 +255,18 @@ mod tests {
         assert_eq!(wait_after(Some(5), 6), GRACE);
         assert_eq!(wait_after(None, 7), GRACE / 2);
         assert_eq!(wait_after(Some(20), 81), Duration::ZERO);
+    }
+
+    #[test]
+    fn an_uptime_that_has_fallen_by_a_second_is_a_restart() {
+        let (mut address, start) = (Address::default(), Instant::now());
+        let with_uptime = |uptime| ServerInfo {
+            uptime: Some(uptime),
+            ..ServerInfo::default()
+        };
+        address.meet(&with_uptime(2), start);
+        let now = start + Duration::from_millis(500);
+        assert_eq!(address.meet(&with_uptime(1), now).remaining(now), GRACE);
     }
 
     #[test]
