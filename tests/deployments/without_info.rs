@@ -160,12 +160,6 @@ async fn assert_an_empty_restart_gives_no_second_holder(
     let connect = async |builder: Builder, url| builder.ttl(DAY).connect(url).await.unwrap();
     let holder = connect(Locker::builder(), url(&holders)).await;
     let guards = hold(each_kind(&holder)).await;
-    // Uptimes are rounded, so they cannot reveal the restart of a server that has only just started.
-    eventually("the server has run for 3 s", || {
-        let uptime = server.info(&["INFO", "server"], "uptime_in_seconds");
-        uptime.unwrap().parse::<u64>().unwrap() >= 3
-    })
-    .await;
     let rival = connect(Locker::builder(), bare(url(&others))).await;
 
     // The rival is idle, so it only sees its connections close. The holder is a little slower.

@@ -197,11 +197,12 @@ impl Start {
             _ if self.usable_since.is_none() => true,
             _ if self.recent_periods(now) >= MAX_PERIODS_IN_A_ROW => true,
             (Some(_), None) => info.run_id == self.run_id,
-            // Both uptimes are rounded, but rounding cannot make one fall.
+            // Rounding never takes the growth below the elapsed whole seconds. A restart after the first
+            // grace period always does, so any more tolerance there could hide one.
             (None, Some(uptime)) => {
                 let growth = uptime.saturating_sub(self.uptime.unwrap_or(0));
                 let elapsed = (now - self.seen).as_secs().cast_signed();
-                growth >= 0 && (elapsed - 1..=elapsed + 2).contains(&growth)
+                (elapsed..=elapsed + 2).contains(&growth)
             }
             (None, None) => {
                 let both = info.interpreter.as_ref().zip(self.interpreter.as_ref());
@@ -257,16 +258,26 @@ mod tests {
         assert_eq!(wait_after(Some(20), 81), Duration::ZERO);
     }
 
+    /// Redis subtracts whole seconds, so the phase of each start matters.
     #[test]
-    fn an_uptime_that_has_fallen_by_a_second_is_a_restart() {
-        let (mut address, start) = (Address::default(), Instant::now());
-        let with_uptime = |uptime| ServerInfo {
-            uptime: Some(uptime),
-            ..ServerInfo::default()
-        };
-        address.meet(&with_uptime(2), start);
-        let now = start + Duration::from_millis(500);
-        assert_eq!(address.meet(&with_uptime(1), now).remaining(now), GRACE);
+    fn the_uptime_reveals_any_restart_after_the_first_grace_period() {
+        for (born, met, elapsed) in (0..1000).map(|n| (n % 10, n / 10 % 10, 21 + n / 100)) {
+            let wait_if_started_at = |started: u64| {
+                let (mut address, zero) = (Address::default(), Instant::now());
+                let mut meet = |started: u64, tenths: u64| {
+                    let info = ServerInfo {
+                        uptime: Some((tenths / 10 - started / 10).cast_signed()),
+                        ..ServerInfo::default()
+                    };
+                    let now = zero + Duration::from_millis(100 * tenths);
+                    address.meet(&info, now).remaining(now)
+                };
+                meet(born, born + met);
+                meet(started, born + met + elapsed)
+            };
+            let waits = [born, born + 20].map(wait_if_started_at);
+            assert_eq!(waits, [Duration::ZERO, GRACE], "{born} {met} {elapsed}");
+        }
     }
 
     #[test]
@@ -299,7 +310,7 @@ mod tests {
             starts.address("a").meet(&info, now).remaining(now)
         };
         assert_eq!(wait(0, 0), GRACE);
-        assert_eq!(wait(5, 4), Duration::ZERO);
+        assert_eq!(wait(5, 5), Duration::ZERO);
         assert_eq!(wait(100, 30), GRACE);
     }
 
