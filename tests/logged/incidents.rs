@@ -80,7 +80,7 @@ async fn a_restart_is_not_a_change_of_master() {
     let mut set = Replicated::start(1);
     let lock = connect(set.servers[0].url()).await.mutex("k");
     // The snapshot has the replication ID, so the server continues its old history like a promoted replica.
-    set.servers[0].command::<()>(&["SAVE"]);
+    set.servers[0].save();
     set.servers[0].restart();
     lock_once(&lock).await;
     assert_eq!(changes_from(&name(&set.servers[0])), [""; 0]);

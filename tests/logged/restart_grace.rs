@@ -51,7 +51,7 @@ async fn a_new_server_is_reported_once_and_before_it_has_loaded_its_data() {
         let mut server = launch.start().unwrap();
         let script = "for n = 1, 10000 do redis.call('SET', 'data' .. n, n) end";
         server.command::<()>(&["EVAL", script, "0"]);
-        server.command::<()>(&["SAVE"]);
+        server.save();
         let name = format!("127.0.0.1:{}", server.port);
         let locker = Locker::connect(format!("redis://ann:pw@{name}/")).await;
         let lock = locker.unwrap().mutex("k").ttl(4 * DEADLINE);

@@ -46,7 +46,7 @@ async fn p8_reader_tokens_are_not_below_that_of_a_writer_missing_from_the_snapsh
     for url in [without_info, server.url()] {
         let ours = Locker::connect(url).await.unwrap();
         write(&ours).await;
-        server.command::<()>(&["SAVE"]);
+        server.save();
         let written = write(&ours).await;
         server.restart();
         server.add_user("ann", &["~*", "&*", "+@all", "-info"]);
@@ -60,7 +60,7 @@ async fn p8_readers_do_not_inherit_the_token_of_a_reader_in_the_snapshot() {
     let mut server = Server::start();
     let ours = connect(&server).await;
     let reader = read(&ours).await;
-    server.command::<()>(&["SAVE"]);
+    server.save();
     reader.unlock().await.unwrap();
     let written = write(&ours).await;
     server.restart();
@@ -73,7 +73,7 @@ async fn p8_a_reader_that_waits_for_a_writer_in_the_snapshot_does_not_inherit_it
     let mut server = Server::start();
     let ours = connect(&server).await;
     let writer = ours.writer(KEY).ttl(LONG).lock().await.unwrap();
-    server.command::<()>(&["SAVE"]);
+    server.save();
     let value = writer.value().to_owned();
     writer.unlock().await.unwrap();
     let written = write(&ours).await;

@@ -216,7 +216,7 @@ async fn p13_a_master_that_is_down_or_loading_does_not_stop_new_lockers() {
     let fill =
         "for n = 1, 10000 do redis.call('SETRANGE', '{' .. KEYS[1] .. '}' .. n, 1024, n) end";
     cluster.nodes[0].command::<()>(&["EVAL", fill, "1", &cluster.key_at(0)]);
-    cluster.nodes[0].command::<()>(&["SAVE"]);
+    cluster.nodes[0].save();
     cluster.nodes[0].kill();
     assert_new_lockers_use_the_other_masters(&cluster, "//").await;
 

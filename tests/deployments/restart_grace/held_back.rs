@@ -137,7 +137,7 @@ async fn p15_a_lease_that_a_snapshot_brings_back_is_not_adopted_again() {
         let guard = lock.ttl(DAY).lock().await.unwrap();
         leases.push(guard.into_lease().await.unwrap());
     }
-    server.command::<()>(&["SAVE"]);
+    server.save();
     let _adopted = join_all(leases.iter().map(|lease| giver.adopt(lease))).await;
     server.restart();
     let late = with_grace(DAY).connect(bare(server.url())).await.unwrap();
@@ -160,7 +160,7 @@ async fn p15_a_grant_from_a_restored_queue_yields_no_guard_and_is_cleaned_up() {
     let lock = locker.mutex("k");
     let waiter = wait_for(&lock);
     until_queued(&server, "k", 1).await;
-    server.command::<()>(&["SAVE"]);
+    server.save();
     restart(&mut server, &proxy);
     until_in_grace(&lock).await;
     holder.unlock().await.unwrap();

@@ -104,7 +104,7 @@ async fn p15_no_overlap_after_restoring_a_snapshot_from_before_the_acquire() {
         let first = first.connect(bare(link.url())).await.unwrap();
         let lock = first.permits("k", 2, 3);
         lock.lock().await.unwrap().unlock().await.unwrap();
-        server.command::<()>(&["SAVE"]);
+        server.save();
         let guard = lock.lock().await.unwrap();
         link.hold();
         server.restart();

@@ -375,7 +375,7 @@ async fn p13_a_guard_outlives_a_restart_of_its_server() {
     let lock = locker.mutex(unique_key()).ttl(DEADLINE);
     let lock = lock.renew_every(Duration::from_millis(50));
     let guard = lock.lock().await.unwrap();
-    server.command::<()>(&["SAVE"]);
+    server.save();
     server.restart();
     until_renewed([&guard], DEADLINE).await;
     guard.unlock().await.unwrap();

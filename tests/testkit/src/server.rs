@@ -17,7 +17,7 @@ use crate::launch::{ATTEMPTS, Launch, Port, SOCKET, second_port, wait_until_up};
 use crate::network::{Network, Relay};
 use crate::process::{freeze, kill_and_wait, output_in, terminate, thaw};
 use crate::url::NO_GRACE;
-use crate::wait::DEADLINE;
+use crate::wait::{DEADLINE, eventually_blocking};
 
 /// A server with its own folder, which listens on a free loopback port and a Unix socket. It is
 /// killed on drop.
@@ -158,6 +158,17 @@ impl Server {
             Ok(reply) => reply,
             Err(error) => panic!("{words:?}: {error}"),
         }
+    }
+
+    /// Writes a snapshot, which a restart loads.
+    pub fn save(&self) {
+        // A replica can be in sync before its master has noticed the end of the background save
+        // for it, and `SAVE` is refused until then.
+        eventually_blocking("the server saves", || match self.query::<()>(&["SAVE"]) {
+            Ok(()) => true,
+            Err(error) if error.to_string().contains("already in progress") => false,
+            Err(error) => panic!("SAVE: {error}"),
+        });
     }
 
     /// Returns the server's name and version, such as `redis 7.0.15`.

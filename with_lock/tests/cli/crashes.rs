@@ -287,7 +287,7 @@ fn p1_after_loading_an_old_snapshot_the_job_cleans_up_under_the_lock() {
     for_each_deployment(&format!("{CONFIGURATION}\n{SLOW}"), |mut deployment| {
         for server in &deployment.servers {
             server.command::<()>(&["EVAL", FILL, "1", "job"]);
-            server.command::<()>(&["SAVE"]);
+            server.save();
         }
         // The job ignores `SIGTERM`, and runs until its stdin is closed.
         let mut command = deployment.command("--grace 1h", "trap '' TERM; echo in; cat");

@@ -46,7 +46,7 @@ fn the_minimum_hold_is_stored_after_a_restart_at_the_end_of_the_job() {
                 let mut server = Server::start();
                 let options = format!("{kind} {LONG_LEASE} {HOLD}");
                 let mut running = start(&mut with_lock(&server, &options));
-                let _: () = ask(&server, "SAVE");
+                server.save();
                 server.kill();
                 end_job_in_outage(&mut running);
                 server.restart();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use testkit::{Server, bare, eventually_blocking};
 
-use crate::common::{KINDS, Running, ask, end_of, keys_left, run, with_lock};
+use crate::common::{KINDS, Running, end_of, keys_left, run, with_lock};
 
 /// Keeps cleaning up after `SIGTERM` until the file `done` exists.
 const JOB: &str = "trap 'echo asked' TERM; echo in; until [ -e done ]; do sleep 0.02; done";
@@ -109,7 +109,7 @@ fn the_lock_is_not_taken_again_after_a_forced_release() {
             scene.until_taken_again();
         },
         |scene| {
-            let _: () = ask(&scene.server, "SAVE");
+            scene.server.save();
             scene.server.restart();
             let is_renewed = || scene.server.calls("pexpire") > 0;
             eventually_blocking("the lease has survived the restart", is_renewed);

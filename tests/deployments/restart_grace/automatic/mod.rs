@@ -122,7 +122,7 @@ async fn try_lock_waits_after_a_restart_and_a_surviving_holder_keeps_renewing() 
     let mut server = Server::start();
     let locker = Locker::connect(bare(server.url())).await.unwrap();
     let held = locker.mutex("held").ttl(4 * DEADLINE).lock().await.unwrap();
-    server.command::<()>(&["SAVE"]);
+    server.save();
     let began = Instant::now();
     server.restart();
     held.renew().await.unwrap();

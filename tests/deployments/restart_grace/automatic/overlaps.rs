@@ -56,8 +56,7 @@ async fn an_empty_restart() {
 
 #[tokio::test]
 async fn a_restart_from_an_old_snapshot() {
-    let save = |server: &Server| server.command::<()>(&["SAVE"]);
-    restart_one_server(Launch::plain(""), save, Server::restart).await;
+    restart_one_server(Launch::plain(""), Server::save, Server::restart).await;
 }
 
 #[tokio::test]
@@ -84,7 +83,7 @@ async fn a_server_that_loads_for_longer_than_the_grace_period() {
     let fill = |server: &Server| {
         let script = "for n = 1, 3000 do redis.call('SET', 'data' .. n, n) end";
         server.command::<()>(&["EVAL", script, "0"]);
-        server.command::<()>(&["SAVE"]);
+        server.save();
     };
     restart_one_server(Launch::plain(slow), fill, Server::restart).await;
 }
