@@ -181,12 +181,18 @@ async fn assert_min_hold_applies_after_waiting(holder: &Locker, other: &Locker) 
     })
     .await;
     waited.unwrap().unlock().await.unwrap();
-    let left = lock
-        .holder()
-        .await
-        .unwrap()
-        .expect("the key should be kept after `unlock` because of `hold_at_least`");
-    assert!(left.ttl.unwrap() > TTL);
+    // On a quorum, `holder` can hear from a server that has not run the release yet.
+    let extended = async {
+        loop {
+            let left = lock.holder().await.unwrap();
+            let left = left.expect("`hold_at_least` should keep the key after `unlock`");
+            if left.ttl.unwrap() > TTL {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    within(DEADLINE, "the key has the TTL of the hold", extended).await;
     assert!(plain.try_lock().await.unwrap().is_none());
     assert!(lock.force_release().await.unwrap());
     within(
