@@ -307,14 +307,11 @@ impl State {
     }
 
     fn ask_at(&self, gap: &Gap, answered: Instant) -> Instant {
-        match gap.last_no {
-            // The next look serves as the witness, although a `WAIT` can delay it.
-            _ if gap.is_distant(self.looked) && self.replicas == Replicas::Online => {
-                answered + 2 * self.wait_timeout
-            }
-            Some((time, _)) => time + PAUSE_AFTER_NO,
-            None => answered,
-        }
+        let after_no = gap.last_no.as_ref().map(|(time, _)| *time + PAUSE_AFTER_NO);
+        // The next look serves as the witness, although a `WAIT` can delay it.
+        let is_distant = gap.is_distant(self.looked) && self.replicas == Replicas::Online;
+        let after_look = is_distant.then(|| answered + 2 * self.wait_timeout);
+        after_no.max(after_look).unwrap_or(answered)
     }
 
     /// Records a look that was requested at `asked`.

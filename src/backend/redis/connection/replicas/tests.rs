@@ -360,6 +360,28 @@ fn a_witness_that_says_no_is_asked_at_most_five_times_a_second() {
     assert!(world.run_busy(10 * SECOND).questions <= 50);
 }
 
+/// A question can fail at once. If the next one followed at once too, the caller would never yield.
+#[test]
+fn the_pause_after_a_no_also_applies_while_a_replica_is_distant() {
+    let start = Instant::now();
+    let mut state = State::new(true, WAIT_TIMEOUT, true, start);
+    state.on_look(Replicas::Online, start);
+    for second in 0..3 {
+        state.on_timeout(start + second * SECOND);
+    }
+    state.on_look(Replicas::Online, start + 3 * SECOND);
+    let (answered, now) = (start + 5 * SECOND, start + 6 * SECOND);
+    let asks = |state: &mut State, now: Instant| match state.next_step(answered, now) {
+        Step::Race { should_ask, .. } => should_ask,
+        other => panic!("{other:?}"),
+    };
+    assert!(asks(&mut state, now));
+    let no = Fault::no_reply(&"server".into(), "no");
+    state.on_answer(Answer::Unknown(no), now);
+    assert!(!asks(&mut state, now));
+    assert!(asks(&mut state, now + SECOND));
+}
+
 #[test]
 fn a_replica_ends_a_stall_although_the_witness_hangs() {
     let mut world = World::new(false);
