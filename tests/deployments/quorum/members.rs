@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use redlease::{Error, LockGuard, Locker, blocking};
 use testkit::{DEADLINE, Mode, Proxy, Server, Servers, eventually, unique_key};
 
+use crate::common::descriptors::reserve_descriptors;
 use crate::common::lua::source;
 use crate::common::waiters::until_queued;
 
@@ -56,6 +57,7 @@ async fn excludes(servers: &Servers, holder: &[usize], contender: &[usize]) -> b
 
 #[tokio::test]
 async fn p2_lists_that_differ_by_one_added_or_removed_server_exclude_each_other() {
+    let _descriptors = reserve_descriptors(170).await;
     let servers = Servers::start(5);
     let steps: [[&[usize]; 2]; 3] = [
         [&[0, 1, 2], &[0, 1, 2, 3]],

@@ -10,6 +10,7 @@ use testkit::{
 };
 
 use super::assert_unconfirmed;
+use crate::common::descriptors::reserve_descriptors;
 use crate::common::waiters::within;
 
 pub(super) const TTL: Duration = Duration::from_secs(3);
@@ -122,6 +123,7 @@ async fn p14_sentinel_has_two_holders_only_if_replicas_are_not_awaited() {
 #[tokio::test]
 #[ignore = "extended: long real-time wait"]
 async fn p14_cluster_has_two_holders_only_if_replicas_are_not_awaited() {
+    let _descriptors = reserve_descriptors(320).await;
     let network = Network::new();
     let cluster = Cluster::with(&ClusterOptions {
         launch: Launch::default().network(&network),

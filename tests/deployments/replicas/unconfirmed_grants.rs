@@ -6,6 +6,7 @@ use redlease::Locker;
 use testkit::{DEADLINE, Proxy, Server, eventually, until_released};
 
 use super::{DAY, builder, each_kind};
+use crate::common::descriptors::reserve_descriptors;
 use crate::common::waiters::{done, until_queued, wait_for};
 
 /// Stands in for `WAIT`, because a real replica cannot be frozen exactly between two requests.
@@ -77,6 +78,7 @@ async fn assert_grants_are_released(server: &Server, kind: usize, way: Way) {
 #[tokio::test]
 #[ignore = "extended: long real-time wait"]
 async fn p10_every_way_of_acquiring_releases_each_unconfirmed_grant_while_it_retries() {
+    let _descriptors = reserve_descriptors(160).await;
     let server = Server::start();
     let cases = [Way::Direct, Way::Queue].map(|way| (0..5).map(move |kind| (kind, way)));
     let cases = cases.into_iter().flatten();

@@ -7,6 +7,7 @@ use redlease::{LockGuard, Locker};
 use testkit::{Cluster, ClusterOptions, DEADLINE, Launch, Network, Server, eventually, slot_of};
 use tokio::time::sleep;
 
+use crate::common::descriptors::reserve_descriptors;
 use crate::replicas::failover::{TTL, builder, hold, locks, overlaps, rivals};
 use crate::replicas::{DAY, assert_unconfirmed};
 
@@ -18,6 +19,7 @@ async fn fail_over(cluster: &Cluster, master: usize) {
 #[tokio::test]
 #[ignore = "extended: long real-time wait"]
 async fn p14_a_node_that_has_been_demoted_does_not_vouch_for_a_master_that_is_cut_off() {
+    let _descriptors = reserve_descriptors(190).await;
     let network = Network::new();
     let cluster = Cluster::with(&ClusterOptions {
         launch: Launch::default().network(&network),
