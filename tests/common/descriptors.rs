@@ -3,7 +3,7 @@
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The share for the tests that need many descriptors. The rest is for those that run beside them.
-static BUDGET: Semaphore = Semaphore::const_new(450);
+static BUDGET: Semaphore = Semaphore::const_new(400);
 
 /// Waits until the test may open about `count` descriptors. Keep the permit until the test ends.
 pub async fn reserve_descriptors(count: usize) -> SemaphorePermit<'static> {

@@ -46,9 +46,9 @@ impl Host {
 }
 
 /// Starts `count` servers, and reserves the file descriptors for as many hosts. Each link between a
-/// host and a server uses about eight.
+/// host and a server uses about ten.
 async fn start(count: usize) -> (SemaphorePermit<'static>, Servers) {
-    let descriptors = reserve_descriptors(8 * count * count).await;
+    let descriptors = reserve_descriptors(10 * count * count).await;
     (descriptors, Servers::start(count))
 }
 
@@ -109,7 +109,9 @@ async fn p13_one_try_wins_while_a_server_is_down() {
 
 #[tokio::test]
 async fn p13_one_try_wins_while_a_server_is_silent() {
-    let (_descriptors, servers) = start(3).await;
+    // Reconnecting to the silent server takes more descriptors than `start` reserves.
+    let _descriptors = reserve_descriptors(170).await;
+    let servers = Servers::start(3);
     // After a stall, a call may wait for the silent server until its request times out. That has
     // to happen before the winner gives up, which it does after 2 s.
     let builder = || lenient_builder().command_timeout(Duration::from_secs(1));

@@ -69,6 +69,7 @@ async fn assert_none_is_granted(locks: Vec<Lock>) {
 
 #[tokio::test]
 async fn p14_sentinel_has_two_holders_only_if_replicas_are_not_awaited() {
+    let _descriptors = reserve_descriptors(260).await;
     let network = Network::new();
     let set = Sentinels::with(&SentinelOptions {
         launch: Launch::default().network(&network),

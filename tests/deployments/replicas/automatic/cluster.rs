@@ -74,6 +74,7 @@ async fn p13_masters_that_have_replaced_the_others_vouch_for_a_master_without_re
 
 #[tokio::test]
 async fn p1_the_other_masters_do_not_vouch_for_a_master_that_they_have_replaced() {
+    let _descriptors = reserve_descriptors(140).await;
     let network = Network::new();
     let cluster = Cluster::with(&ClusterOptions {
         launch: Launch::default().network(&network),
