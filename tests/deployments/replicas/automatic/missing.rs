@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use super::{LinkedPair, end_backlog, use_every_lock, waits_during};
 use crate::common::waiters::within;
+use crate::replicas::assert_unconfirmed;
 
 async fn assert_locks_work_after(fault: impl AsyncFnOnce(&mut LinkedPair)) {
     let mut pair = LinkedPair::start();
@@ -255,6 +256,24 @@ async fn a_replica_that_is_too_distant_to_confirm_soon_causes_no_new_connections
     let delay = Mode::Delay(Duration::from_millis(300));
     pair.link.set(delay, delay);
     assert_eventually_opens_no_connections(&locker, &pair.master, async {}).await;
+}
+
+#[tokio::test]
+#[ignore = "extended: long real-time wait"]
+async fn p1_a_replica_that_was_slow_before_an_idle_period_is_no_witness_once_it_is_cut_off() {
+    let pair = LinkedPair::start();
+    let locker = Locker::connect(pair.master.url()).await.unwrap();
+    let delay = Mode::Delay(Duration::from_millis(300));
+    pair.link.set(delay, delay);
+    assert_eventually_opens_no_connections(&locker, &pair.master, async {}).await;
+    pair.link.pass();
+    // The locker sends nothing, so it does not see the replica recover.
+    sleep(Duration::from_secs(7)).await;
+
+    (pair.master).command::<()>(&["CONFIG", "SET", "maxclients", "1"]);
+    pair.link.hold();
+    let lock = locker.mutex("new").outage_limit(Duration::ZERO);
+    assert_unconfirmed(lock.lock().await);
 }
 
 /// Asserts that the locker opens connections at first, but stops some time after `change`.

@@ -21,7 +21,7 @@
 //!   succeed while the replica is cut off.
 //! - **V3** A witness's word covers the writes that were answered until [`VOUCHED_FOR`] after it was
 //!   asked, however late it arrives. A replica that stays online although it does not confirm in time
-//!   is merely distant, and is a witness too.
+//!   is merely distant, and is a witness too, until no `WAIT` has timed out for [`FORGET_TIMEOUTS_AFTER`].
 //! - **V4** One question is in flight, and the next one pauses after a no. A write counts as soon as
 //!   either a replica or the witness has answered.
 //! - **V5** Behind one address, a replica is gone for good once the witness has vouched throughout
@@ -43,6 +43,10 @@ const MAX_WAIT_PAUSE: Duration = Duration::from_secs(2);
 const TIMEOUTS_IF_DISTANT: u32 = 3;
 /// By then, a replica that has been cut off no longer counts as [online](Replicas::Online).
 const DISTANT_AFTER: Duration = Duration::from_secs(3);
+/// The replica may have recovered while nothing was written, and then have been cut off just now.
+/// Frequent writes can be two [`MAX_WAIT_PAUSE`]s and a `WAIT` from one timeout to the next. They must
+/// not forget, because a short lease would not outlast [`DISTANT_AFTER`] if the witness is down.
+const FORGET_TIMEOUTS_AFTER: Duration = Duration::from_secs(6);
 /// No automatic failover takes this long.
 const GONE_AFTER: Duration = Duration::from_secs(60);
 /// How often to ask where the address leads after that. An operator can take minutes to move it.
@@ -84,7 +88,7 @@ enum Mode {
 /// A period in which no replica confirms.
 struct Gap {
     since: Instant,
-    /// The `WAIT`s that have timed out since a look last showed that no replica is online.
+    /// The latest series of `WAIT`s that have timed out. A look that shows no replica online ends it.
     timeouts: Option<Timeouts>,
     vouched_until: Option<Instant>,
     /// When the witness last said no, and why.
@@ -161,9 +165,14 @@ impl Gap {
 
     /// Returns `true` if a replica that is online at `time` is merely distant (V3).
     fn is_distant(&self, time: Instant) -> bool {
-        self.timeouts.is_some_and(|timeouts| {
+        self.recent_timeouts(time).is_some_and(|timeouts| {
             timeouts.count >= TIMEOUTS_IF_DISTANT && timeouts.first + DISTANT_AFTER <= time
         })
+    }
+
+    fn recent_timeouts(&self, now: Instant) -> Option<Timeouts> {
+        self.timeouts
+            .filter(|timeouts| now <= timeouts.last + FORGET_TIMEOUTS_AFTER)
     }
 }
 
@@ -383,9 +392,10 @@ impl State {
         if self.is_confirming() {
             self.mode = Mode::Missing(Gap::new(now));
         }
-        if let Mode::Missing(Gap { timeouts, .. }) = &mut self.mode {
-            let (first, count) = timeouts.map_or((now, 0), |it| (it.first, it.count));
-            *timeouts = Some(Timeouts {
+        if let Mode::Missing(gap) = &mut self.mode {
+            let earlier = gap.recent_timeouts(now);
+            let (first, count) = earlier.map_or((now, 0), |it| (it.first, it.count));
+            gap.timeouts = Some(Timeouts {
                 first,
                 last: now,
                 count: count.saturating_add(1),

@@ -243,10 +243,14 @@ impl World {
                 && has(|event| matches!(event, Event::Answered(Witness::Vouches, _))))
     }
 
-    /// V3: a look since `time` has shown a replica online after three timeouts, the first one 3 s earlier.
+    /// V3: a look since `time` has shown a replica online after three timeouts, the first one 3 s earlier,
+    /// and there was no pause of more than 6 s between any of these.
     fn is_distant_since(&self, time: Instant) -> bool {
         let mut timeouts = Vec::new();
         self.log.iter().any(|&(at, event)| {
+            if timeouts.last().is_some_and(|last| *last + 6 * SECOND < at) {
+                timeouts.clear();
+            }
             match event {
                 Event::TimedOut => timeouts.push(at),
                 Event::Looked(Replicas::Online) => {
@@ -358,6 +362,41 @@ fn a_witness_that_says_no_is_asked_at_most_five_times_a_second() {
     world.set_replica(Replica::Down);
     world.witness = Witness::Unreachable;
     assert!(world.run_busy(10 * SECOND).questions <= 50);
+}
+
+/// A replica that has just been cut off is still listed as online.
+#[test]
+fn a_stall_before_an_idle_period_does_not_make_a_cut_off_replica_a_witness() {
+    for stall in [TICK, 5 * SECOND] {
+        let mut world = World::new(true);
+        world.set_replica(Replica::Distant);
+        world.run_busy(stall);
+        (0..20).for_each(|_| world.tick());
+        world.set_replica(Replica::Healthy);
+        (0..200).for_each(|_| world.tick());
+
+        world.set_replica(Replica::CutOff);
+        (world.witness, world.counts) = (Witness::Unreachable, Counts::default());
+        let counts = world.run_busy(5 * SECOND);
+        assert!(counts.distant == 0 && counts.rejected > 0, "{counts:?}");
+    }
+}
+
+#[test]
+fn a_distant_replica_stays_a_witness_between_the_renewals_of_a_short_lease() {
+    for ticks_per_write in [20, 33, 39, 45, 66, 100] {
+        let mut world = World::new(false);
+        world.set_replica(Replica::Distant);
+        world.witness = Witness::Unreachable;
+        world.run_busy(10 * SECOND);
+        (0..20).for_each(|_| world.tick());
+        world.counts = Counts::default();
+        for _ in 0..10 {
+            world.write();
+            (0..ticks_per_write).for_each(|_| world.tick());
+        }
+        assert_eq!(world.counts.distant, 10, "{ticks_per_write} ticks");
+    }
 }
 
 /// A question can fail at once. If the next one followed at once too, the caller would never yield.
