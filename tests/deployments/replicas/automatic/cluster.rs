@@ -29,6 +29,7 @@ async fn p14_a_node_that_has_been_demoted_does_not_vouch_for_a_master_that_is_cu
     });
     let tag = cluster.key_at(0);
     let name = format!("{{{tag}}}");
+    cluster.nodes[0].until_confirming(&name);
     let connect = async |client: &str| {
         let urls = network.urls(&cluster.nodes[..3], client);
         builder(None).ttl(4 * TTL).cluster(urls).await.unwrap()
