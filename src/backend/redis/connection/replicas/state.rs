@@ -41,7 +41,7 @@ const PAUSE_AFTER_NO: Duration = Duration::from_millis(200);
 /// until the next one.
 const MAX_WAIT_PAUSE: Duration = Duration::from_secs(2);
 const TIMEOUTS_IF_DISTANT: u32 = 3;
-/// By then, a replica that has been cut off no longer counts as [online](Replicas::Online).
+/// By then, a replica that was cut off before the first timeout is no longer [online](Replicas::Online).
 const DISTANT_AFTER: Duration = Duration::from_secs(3);
 /// The replica may have recovered while nothing was written, and then have been cut off just now.
 /// Frequent writes can be two [`MAX_WAIT_PAUSE`]s and a `WAIT` from one timeout to the next. They must

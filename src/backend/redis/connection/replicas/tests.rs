@@ -399,6 +399,18 @@ fn a_distant_replica_stays_a_witness_between_the_renewals_of_a_short_lease() {
     }
 }
 
+#[test]
+fn a_distant_replica_is_a_witness_again_within_five_seconds_after_an_idle_period() {
+    let mut world = World::new(false);
+    world.set_replica(Replica::Distant);
+    world.witness = Witness::Unreachable;
+    world.run_busy(10 * SECOND);
+    (0..200).for_each(|_| world.tick());
+    world.counts = Counts::default();
+    let counts = world.run_busy(5 * SECOND);
+    assert!(counts.distant > 0, "{counts:?}");
+}
+
 /// A question can fail at once. If the next one followed at once too, the caller would never yield.
 #[test]
 fn the_pause_after_a_no_also_applies_while_a_replica_is_distant() {
