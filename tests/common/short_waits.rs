@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use redlease::Error;
+use redlease::{Error, Lock, LockGuard};
 use testkit::report_retry;
+use tokio::time::timeout;
 
 /// The number of retries that every test binary gets. It is enough to cover a server that stalls
 /// for two seconds.
@@ -20,6 +21,11 @@ const WAITS_PER_REPETITION: usize = 20;
 
 static ANSWERED: AtomicUsize = AtomicUsize::new(0);
 static REPETITIONS: AtomicUsize = AtomicUsize::new(0);
+
+/// Waits for a lock that may stay taken. This sends no last request, so it needs no retry.
+pub async fn lock_or_give_up(limit: Duration, lock: &Lock) -> Option<LockGuard> {
+    timeout(limit, lock.lock()).await.ok().map(Result::unwrap)
+}
 
 /// Returns the outcome of the first wait that the server replied to, and asserts that it lasted for
 /// `limit`.

@@ -12,6 +12,7 @@ use testkit::*;
 use tokio::time::sleep;
 
 use crate::common::child::child_process;
+use crate::common::short_waits::lock_or_give_up;
 use crate::common::stores::{without_failovers, without_node_failures};
 use crate::common::waiters::until_renewed;
 use crate::sentinel::manual_failover::until_listening;
@@ -240,7 +241,7 @@ async fn assert_exclusion(lockers: [Locker; 2], failover: impl Future<Output = L
     });
     let takeovers = guards.iter().map(async |guard| {
         let lock = rival.mutex(guard.key());
-        let second = lock.try_lock_for(DEFAULT_TTL + LOOKUP).await.unwrap();
+        let second = lock_or_give_up(DEFAULT_TTL + LOOKUP, &lock).await;
         assert!(
             second.is_none() || guard.is_lost(),
             "a lock must not have two holders"

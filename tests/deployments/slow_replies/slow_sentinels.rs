@@ -4,6 +4,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::*;
+use crate::common::short_waits::lock_or_give_up;
 use crate::common::waiters::within;
 use crate::sentinel::manual_failover::{begin_failover, until_listening};
 use crate::sentinel::shared_address::until_found;
@@ -130,11 +131,7 @@ impl SlowHolders {
         let rival = Locker::sentinel(set.urls(), MASTER).await.unwrap();
         let overlaps = join_all(self.guards.iter().map(async |guard| {
             // A holder that reaches the new master keeps its lock.
-            let _second = rival
-                .mutex(guard.key())
-                .try_lock_for(2 * ttl)
-                .await
-                .unwrap()?;
+            let _second = lock_or_give_up(2 * ttl, &rival.mutex(guard.key())).await?;
             let acquired = (!guard.is_lost()).then(Instant::now)?;
             let job = guard.run_until_lost(std::future::pending::<()>());
             within(2 * ttl, "the job is stopped", job)

@@ -7,6 +7,7 @@ use redlease::{LockGuard, Locker};
 use testkit::{DEADLINE, Mode, Proxy};
 
 use super::LinkedPair;
+use crate::common::short_waits::lock_or_give_up;
 use crate::common::waiters::within;
 use crate::replicas::assert_unconfirmed;
 use crate::replicas::failover::{TTL, builder, hold, locks, rivals};
@@ -23,10 +24,10 @@ async fn overlaps_within(
         .zip(rivals(rival, name))
         .map(async |(guard, rival)| {
             let second = match limit {
-                Duration::ZERO => rival.try_lock().await,
-                _ => rival.try_lock_for(limit).await,
+                Duration::ZERO => rival.try_lock().await.unwrap(),
+                _ => lock_or_give_up(limit, &rival).await,
             };
-            second.unwrap().is_some() && !guard.is_lost()
+            second.is_some() && !guard.is_lost()
         });
     join_all(attempts)
         .await
