@@ -66,7 +66,7 @@ struct Arguments {
     threads: usize,
 
     /// Compares with another build of redlease instead of other libraries: a release such as
-    /// 0.5.0, a commit, or a build of this program
+    /// 0.6.0, a commit, or a build of this program
     #[arg(long, value_name = "BUILD", conflicts_with = "write")]
     beside: Option<String>,
 

@@ -114,7 +114,7 @@ struct Arguments {
     handover_for: u64,
     /// Run half of the workers on another version of redlease, to test compatibility
     ///
-    /// VERSION is a release such as 0.5.0, a Git commit, or the path of a torture executable.
+    /// VERSION is a release such as 0.6.0, a Git commit, or the path of a torture executable.
     #[arg(long, value_name = "VERSION")]
     beside: Option<String>,
     /// List the faults that can be injected into the selected --engine
