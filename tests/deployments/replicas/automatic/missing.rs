@@ -248,29 +248,18 @@ async fn the_witness_is_no_longer_asked_once_the_backlog_has_ended() {
     assert_eventually_opens_no_connections(&locker, &pair.master, end_backlog(&pair.master)).await;
 }
 
+/// The master still lists the replica as online for two seconds after it was cut off.
 #[tokio::test]
-#[ignore = "extended: long real-time wait"]
-async fn a_replica_that_is_too_distant_to_confirm_soon_causes_no_new_connections() {
+async fn p1_a_replica_that_is_too_distant_to_confirm_is_no_witness() {
     let pair = LinkedPair::start();
     let locker = Locker::connect(pair.master.url()).await.unwrap();
-    let delay = Mode::Delay(Duration::from_millis(300));
+    let delay = Mode::Delay(Duration::from_millis(150));
     pair.link.set(delay, delay);
-    assert_eventually_opens_no_connections(&locker, &pair.master, async {}).await;
-}
-
-#[tokio::test]
-#[ignore = "extended: long real-time wait"]
-async fn p1_a_replica_that_was_slow_before_an_idle_period_is_no_witness_once_it_is_cut_off() {
-    let pair = LinkedPair::start();
-    let locker = Locker::connect(pair.master.url()).await.unwrap();
-    let delay = Mode::Delay(Duration::from_millis(300));
-    pair.link.set(delay, delay);
-    assert_eventually_opens_no_connections(&locker, &pair.master, async {}).await;
-    pair.link.pass();
-    // The locker sends nothing, so it does not see the replica recover.
-    sleep(Duration::from_secs(7)).await;
+    connections_while_locking(&locker, &pair.master, Duration::from_secs(5)).await;
 
     (pair.master).command::<()>(&["CONFIG", "SET", "maxclients", "1"]);
+    // The last word of the witness holds for a second.
+    sleep(Duration::from_secs(1)).await;
     pair.link.hold();
     let lock = locker.mutex("new").outage_limit(Duration::ZERO);
     assert_unconfirmed(lock.lock().await);

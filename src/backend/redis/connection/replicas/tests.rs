@@ -54,7 +54,6 @@ struct Write {
 struct Counts {
     confirmed: u32,
     vouched: u32,
-    distant: u32,
     gone: u32,
     absent: u32,
     rejected: u32,
@@ -224,8 +223,6 @@ impl World {
         let is_word = |event| matches!(event, Event::Answered(Witness::Vouches, it) if covers(it));
         if self.last(is_word).is_some() {
             self.counts.vouched += 1;
-        } else if self.is_distant_since(write.answered - SECOND) {
-            self.counts.distant += 1;
         } else {
             assert!(self.is_gone(), "a write needs a replica or a witness");
             self.counts.gone += 1;
@@ -241,26 +238,6 @@ impl World {
         has(|event| *event == Event::WaitRefused)
             || (has(|event| *event == Event::Looked(Replicas::None))
                 && has(|event| matches!(event, Event::Answered(Witness::Vouches, _))))
-    }
-
-    /// V3: a look since `time` has shown a replica online after three timeouts, the first one 3 s earlier,
-    /// and there was no pause of more than 6 s between any of these.
-    fn is_distant_since(&self, time: Instant) -> bool {
-        let mut timeouts = Vec::new();
-        self.log.iter().any(|&(at, event)| {
-            if timeouts.last().is_some_and(|last| *last + 6 * SECOND < at) {
-                timeouts.clear();
-            }
-            match event {
-                Event::TimedOut => timeouts.push(at),
-                Event::Looked(Replicas::Online) => {
-                    return time <= at && timeouts.len() >= 3 && timeouts[0] + 3 * SECOND <= at;
-                }
-                Event::Confirmed | Event::Looked(_) => timeouts.clear(),
-                Event::WaitRefused | Event::Answered(..) => {}
-            }
-            false
-        })
     }
 
     /// V5: the witness has vouched throughout a minute, and nothing has spoken against that since.
@@ -323,7 +300,7 @@ fn p14_no_write_counts_without_a_replica_or_a_witness_unless_a_rule_allows_it() 
         (0..20).for_each(|_| world.run_random_phase(&mut rng));
         counts = world.counts;
     }
-    let accepted = [counts.vouched, counts.distant, counts.gone, counts.absent];
+    let accepted = [counts.vouched, counts.gone, counts.absent];
     let is_covered = accepted.iter().all(|count| *count > 100) && counts.rejected > 100;
     assert!(is_covered, "each decision should occur: {counts:?}");
 }
@@ -364,51 +341,16 @@ fn a_witness_that_says_no_is_asked_at_most_five_times_a_second() {
     assert!(world.run_busy(10 * SECOND).questions <= 50);
 }
 
-/// A replica that has just been cut off is still listed as online.
+/// A replica that has just been cut off looks the same.
 #[test]
-fn a_stall_before_an_idle_period_does_not_make_a_cut_off_replica_a_witness() {
-    for stall in [TICK, 5 * SECOND] {
-        let mut world = World::new(true);
-        world.set_replica(Replica::Distant);
-        world.run_busy(stall);
-        (0..20).for_each(|_| world.tick());
-        world.set_replica(Replica::Healthy);
-        (0..200).for_each(|_| world.tick());
-
-        world.set_replica(Replica::CutOff);
-        (world.witness, world.counts) = (Witness::Unreachable, Counts::default());
-        let counts = world.run_busy(5 * SECOND);
-        assert!(counts.distant == 0 && counts.rejected > 0, "{counts:?}");
-    }
-}
-
-#[test]
-fn a_distant_replica_stays_a_witness_between_the_renewals_of_a_short_lease() {
-    for ticks_per_write in [20, 33, 39, 45, 66, 100] {
-        let mut world = World::new(false);
-        world.set_replica(Replica::Distant);
-        world.witness = Witness::Unreachable;
-        world.run_busy(10 * SECOND);
-        (0..20).for_each(|_| world.tick());
-        world.counts = Counts::default();
-        for _ in 0..10 {
-            world.write();
-            (0..ticks_per_write).for_each(|_| world.tick());
-        }
-        assert_eq!(world.counts.distant, 10, "{ticks_per_write} ticks");
-    }
-}
-
-#[test]
-fn a_distant_replica_is_a_witness_again_within_five_seconds_after_an_idle_period() {
+fn a_replica_that_is_online_but_does_not_confirm_is_no_witness() {
     let mut world = World::new(false);
     world.set_replica(Replica::Distant);
+    assert!(world.run_busy(10 * SECOND).vouched > 0);
     world.witness = Witness::Unreachable;
-    world.run_busy(10 * SECOND);
-    (0..200).for_each(|_| world.tick());
-    world.counts = Counts::default();
-    let counts = world.run_busy(5 * SECOND);
-    assert!(counts.distant > 0, "{counts:?}");
+    world.run_busy(2 * SECOND);
+    let counts = world.run_busy(10 * SECOND);
+    assert_eq!(counts.vouched + counts.gone + counts.absent, 0);
 }
 
 /// A question can fail at once. If the next one followed at once too, the caller would never yield.
@@ -417,10 +359,7 @@ fn the_pause_after_a_no_also_applies_while_a_replica_is_distant() {
     let start = Instant::now();
     let mut state = State::new(true, WAIT_TIMEOUT, true, start);
     state.on_look(Replicas::Online, start);
-    for second in 0..3 {
-        state.on_timeout(start + second * SECOND);
-    }
-    state.on_look(Replicas::Online, start + 3 * SECOND);
+    state.on_timeout(start);
     let (answered, now) = (start + 5 * SECOND, start + 6 * SECOND);
     let asks = |state: &mut State, now: Instant| match state.next_step(answered, now) {
         Step::Race { should_ask, .. } => should_ask,
