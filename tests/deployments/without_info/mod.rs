@@ -1,6 +1,8 @@
 //! The default protections for a user with the common rule `+@all -@dangerous`, which forbids `INFO` and
 //! `ROLE`.
 
+mod hidden_interpreter;
+
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -23,13 +25,14 @@ fn launch(user: &str) -> Option<Launch> {
     has_users.then(|| Launch::default().configuration(user))
 }
 
-async fn assert_a_failover_gives_no_second_holder(user: &str) {
+async fn assert_a_failover_gives_no_second_holder(user: &str, imitate: fn(&Proxy)) {
     let Some(launch) = launch(user) else {
         return;
     };
     let set = Replicated::with(1, launch);
     set.servers[0].until_confirming("ready");
     let address = Proxy::in_front_of(set.servers[0].port);
+    imitate(&address);
     let builder = Locker::builder().ttl(Duration::from_secs(3));
     let holder = builder.connect(as_ann(address.url())).await.unwrap();
     let guards = hold(each_kind(&holder)).await;
@@ -48,12 +51,12 @@ async fn assert_a_failover_gives_no_second_holder(user: &str) {
 
 #[tokio::test]
 async fn p1_a_holder_leaves_the_old_master_after_a_failover() {
-    assert_a_failover_gives_no_second_holder(WITH_CHANNELS).await;
+    assert_a_failover_gives_no_second_holder(WITH_CHANNELS, |_| ()).await;
 }
 
 #[tokio::test]
 async fn p1_a_holder_without_channels_leaves_the_old_master_after_a_failover() {
-    assert_a_failover_gives_no_second_holder(WITHOUT_CHANNELS).await;
+    assert_a_failover_gives_no_second_holder(WITHOUT_CHANNELS, |_| ()).await;
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::look::Inspector;
+use crate::backend::redis::connection::facts::look::{Inspector, Looks};
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
 use crate::backend::redis::connection::push::PushReceiver;
@@ -357,8 +357,9 @@ impl Connector {
         match timeout_at(deadline, connecting).await {
             Ok(dialled) => Ok(dialled.map(|dialled| {
                 let channel = self.subscriber.choose_channel();
-                let inspector = Arc::clone(&self.inspector);
-                Connection::new(dialled, health, channel, speaks_resp3, replicas, inspector)
+                let marks = restarts::marks_at(&target.server);
+                let looks = Looks::new(Arc::clone(&self.inspector), marks, speaks_resp3);
+                Connection::new(dialled, health, channel, speaks_resp3, replicas, looks)
             })),
             Err(_) => Err(self.timeout_fault(&target.server)),
         }

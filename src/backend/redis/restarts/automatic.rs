@@ -13,7 +13,7 @@
 //!
 //! A closed connection is no sign of a restart, because proxies close idle ones. Each new connection asks
 //! the server instead. If it hides both its `run_id` and its uptime, we can only suspect a restart: when an
-//! attempt to connect has failed, when it is loading, or when its Lua interpreter has moved.
+//! attempt to connect has failed, when it is loading, or when its [`StartHint`] has changed.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::backend::redis::connection::facts::info::ServerInfo;
+use crate::backend::redis::connection::facts::start_hint::{Marks, StartHint};
 use crate::backend::redis::restarts::period::{remaining_grace, report_grace};
 use crate::backend::{GraceCause, InGrace};
 use crate::util::fork::PerProcess;
@@ -47,6 +48,10 @@ const MAX_ADDRESSES: usize = 1024;
 /// All lockers share one period for each start of a server, so that a process only waits once. Even those
 /// that do not wait add what they see.
 static STARTS: PerProcess<Mutex<Starts>> = PerProcess::new(Mutex::default);
+
+pub(crate) fn marks_at(server: &str) -> Arc<Marks> {
+    Arc::clone(&STARTS.get().lock().address(server).marks)
+}
 
 /// Records that a connection to the server could not be opened.
 pub(crate) fn on_unavailable(server: &str) {
@@ -91,6 +96,7 @@ struct Starts(BTreeMap<Box<str>, Address>);
 #[derive(Default)]
 struct Address {
     last: Option<Start>,
+    marks: Arc<Marks>,
     /// When an attempt to connect last failed, unless one has succeeded since.
     last_outage: Option<Instant>,
     /// When a write last went without a replica, unless one has confirmed a write since.
@@ -101,7 +107,7 @@ struct Start {
     /// What the server reported when we first met it.
     run_id: Option<String>,
     uptime: Option<i64>,
-    interpreter: Option<String>,
+    hint: Option<StartHint>,
     seen: Instant,
     cause: GraceCause,
     grace: Duration,
@@ -132,7 +138,7 @@ impl Address {
             last => self.new_start(last.as_ref(), info, had_outage, now),
         };
         let start = self.last.insert(start);
-        start.interpreter = info.interpreter.clone().or(start.interpreter.take());
+        start.hint = info.start_hint.clone().or(start.hint.take());
         if !info.is_loading {
             // Nothing tells an idle connection when loading ends.
             let latest = start.seen + YOUNG_AFTER_RESTART;
@@ -166,7 +172,7 @@ impl Address {
         Start {
             run_id: info.run_id.clone(),
             uptime: info.uptime,
-            interpreter: None,
+            hint: None,
             seen: now,
             cause,
             grace,
@@ -205,7 +211,7 @@ impl Start {
                 (elapsed..=elapsed + 2).contains(&growth)
             }
             (None, None) => {
-                let both = info.interpreter.as_ref().zip(self.interpreter.as_ref());
+                let both = info.start_hint.as_ref().zip(self.hint.as_ref());
                 !had_outage && !info.is_loading && both.is_none_or(|(new, old)| new == old)
             }
         }

@@ -279,8 +279,13 @@ impl Connection {
     }
 
     fn replacement_for(&self, request: &[u8]) -> Option<Vec<u8>> {
-        let command = command_of(request)?;
-        self.state.rules.borrow().replaced.get(command).cloned()
+        let rules = self.state.rules.borrow();
+        if rules.hides_interpreter && contains(request, "tostring(redis)") {
+            // The length stays the same, because RESP encodes it.
+            let request = String::from_utf8_lossy(request);
+            return Some(request.replace("tostring(redis)", "'table: opaque'").into());
+        }
+        rules.replaced.get(command_of(request)?).cloned()
     }
 }
 

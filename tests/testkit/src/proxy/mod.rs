@@ -81,6 +81,7 @@ struct Rules {
     /// The proxy has been dropped.
     is_closed: bool,
     swallows_pushes: bool,
+    hides_interpreter: bool,
     messages: Messages,
     /// Commands that do not reach the server, and the error to reply with instead.
     answers: HashMap<String, String>,
@@ -232,6 +233,12 @@ impl Proxy {
         self.answer("HELLO", "ERR unknown command 'HELLO'");
     }
 
+    /// Makes the server appear to hide the address of its Lua interpreter from now on, as Redis 8.12 does.
+    /// This changes the digest of a script that asks for it.
+    pub fn hide_interpreter(&self) {
+        self.change(|rules| rules.hides_interpreter = true);
+    }
+
     /// Replies to `command` with `error` from now on. If `error` is empty, closes the connection
     /// instead.
     pub fn answer(&self, command: &str, error: &str) {
@@ -341,20 +348,31 @@ impl Proxy {
         refused.iter().filter(|it| it.contains(words)).count()
     }
 
-    /// Keeps the requests from now on, for [`Self::requests_from`].
+    /// Keeps the requests from now on, for [`Self::requests_with`] and [`Self::requests_from`].
     pub fn record_requests(&self) {
         self.state.requests.get_or_init(Mutex::default);
     }
 
+    /// Returns the requests that contain `words`.
+    pub fn requests_with(&self, words: &str) -> Vec<String> {
+        let all = self.recorded().into_iter().map(|(_, request)| request);
+        all.filter(|request| request.contains(words)).collect()
+    }
+
     /// Returns the first request that contains `words`, and the later ones on its connection.
     pub fn requests_from(&self, words: &str) -> Vec<String> {
-        let all = self.state.requests.get();
-        let all = all.expect("`record_requests` should have been called");
-        let all = all.lock().expect("the mutex should not be poisoned");
+        let all = self.recorded();
         let later = all.iter().skip_while(|(_, it)| !it.contains(words));
         let connection = later.clone().next().map(|(connection, _)| connection);
         let later = later.filter(|(other, _)| Some(other) == connection);
         later.map(|(_, request)| request.clone()).collect()
+    }
+
+    fn recorded(&self) -> Vec<(usize, String)> {
+        let all = self.state.requests.get();
+        let all = all.expect("`record_requests` should have been called");
+        let all = all.lock().expect("the mutex should not be poisoned");
+        all.clone()
     }
 
     /// Drops the previous rewrite on the caller's thread, so that its panic fails the test.

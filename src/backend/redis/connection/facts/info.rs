@@ -6,6 +6,7 @@ use redis::InfoDict;
 
 use crate::backend::redis::connection::facts::data_age::latest_start;
 use crate::backend::redis::connection::facts::server_time::ClockError;
+use crate::backend::redis::connection::facts::start_hint::StartHint;
 use crate::error::Fault;
 
 /// No grant relies on an older answer.
@@ -19,8 +20,8 @@ const ACTIVE_REPLICA: &str = "active-replica";
 pub(crate) struct ServerInfo {
     /// The random ID that the server generated at startup.
     pub(crate) run_id: Option<String>,
-    /// The address of the Lua interpreter, if `INFO` is refused. Most systems choose another at each start.
-    pub(crate) interpreter: Option<String>,
+    /// Stands in for that ID if `INFO` is refused.
+    pub(crate) start_hint: Option<StartHint>,
     /// In seconds. It can be negative if the server's clock was set back.
     pub(crate) uptime: Option<i64>,
     pub(crate) is_loading: bool,
@@ -134,7 +135,7 @@ impl ServerInfo {
         let is_replica = role == Some(Role::Replica);
         Self {
             run_id: text("run_id").filter(is_real),
-            interpreter: None,
+            start_hint: None,
             uptime,
             is_loading: is_positive("loading"),
             is_cluster_node: is_positive("cluster_enabled"),

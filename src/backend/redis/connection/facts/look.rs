@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::facts::info::{MAX_INFO_AGE, ServerInfo, threads_defer};
 use crate::backend::redis::connection::facts::risks::RiskWarnings;
+use crate::backend::redis::connection::facts::start_hint::Marks;
 use crate::backend::redis::connection::replicas::state::LookNeed;
 use crate::backend::redis::errors::class::{
     is_forbidden, is_loading, is_login_refused, is_rejection,
@@ -71,6 +72,7 @@ type Outcome = Arc<SetOnce<Result<(), Fault>>>;
 /// The looks of one connection.
 pub(crate) struct Looks {
     inspector: Arc<Inspector>,
+    pub(super) marks: Arc<Marks>,
     /// The newest answer, and when it arrived. There is no time if the connection does not look.
     newest: Mutex<(Arc<ServerInfo>, Option<Instant>)>,
     /// The outcome of the look that is in flight, or of the last one.
@@ -78,7 +80,7 @@ pub(crate) struct Looks {
 }
 
 impl Looks {
-    pub(crate) fn new(inspector: Arc<Inspector>, speaks_resp3: bool) -> Self {
+    pub(crate) fn new(inspector: Arc<Inspector>, marks: Arc<Marks>, speaks_resp3: bool) -> Self {
         let unknown = ServerInfo {
             // The first look may probe for a replica before it has found this out.
             defers_acknowledgements: speaks_resp3,
@@ -86,6 +88,7 @@ impl Looks {
         };
         Self {
             inspector,
+            marks,
             newest: Mutex::new((Arc::new(unknown), None)),
             outcome: Mutex::default(),
         }
@@ -192,9 +195,8 @@ impl Connection {
     /// Finds out without `INFO` whether the server is still loading, and what it has been started as.
     async fn probe_start(&self, info: &mut ServerInfo, deadline: Instant) -> Result<(), Fault> {
         let (hello, ping) = (self.hello(deadline), self.ping(deadline));
-        let (hello, ping, interpreter) =
-            tokio::join!(biased; hello, ping, self.interpreter(deadline));
-        info.interpreter = interpreter;
+        let (hello, ping, hint) = tokio::join!(biased; hello, ping, self.start_hint(deadline));
+        info.start_hint = hint;
         info.is_loading = ping.is_err_and(|fault| is_loading(&fault));
         let hello = hello?;
         let text = |name| redis::from_redis_value_ref::<String>(hello.get(name)?).ok();
@@ -203,13 +205,6 @@ impl Connection {
         info.defers_acknowledgements = text("server").is_some_and(|name| name == "redis")
             && text("version").is_some_and(|version| threads_defer(&version));
         Ok(())
-    }
-
-    /// Returns the address of the server's Lua interpreter, which the operating system usually randomizes.
-    pub(crate) async fn interpreter(&self, deadline: Instant) -> Option<String> {
-        let mut eval = redis::cmd("EVAL");
-        let reply = self.request(eval.arg("return tostring(redis)").arg(0), deadline);
-        redis::from_redis_value(reply.await.ok()?).ok()
     }
 
     pub(crate) fn record(&self, Look { info, asked }: Look) {

@@ -10,3 +10,4 @@ pub(crate) mod look;
 mod risks;
 mod role;
 pub(crate) mod server_time;
+pub(crate) mod start_hint;

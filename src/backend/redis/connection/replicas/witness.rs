@@ -31,10 +31,7 @@ pub(crate) async fn ask_address(
     let is_same = match (&info.run_id, &old.info().run_id) {
         (Some(new), Some(old)) => Some(new == old),
         _ if old.receives_grants => new.shares_server_with(old, deadline).await,
-        _ => {
-            let (new, old) = tokio::join!(new.interpreter(deadline), old.interpreter(deadline));
-            new.zip(old).map(|(new, old)| new == old)
-        }
+        _ => has_same_hint(new, old, deadline).await,
     };
     let role = match info.role {
         None => new.fetch_role(deadline).await?,
@@ -48,4 +45,12 @@ pub(crate) async fn ask_address(
         (_, Some(Role::Replica)) => Answer::Replaced(old.not_master()),
         _ => Answer::Unknown(no("the server does not tell who it is")),
     })
+}
+
+async fn has_same_hint(new: &Connection, old: &Connection, deadline: Instant) -> Option<bool> {
+    let hint = match new.info().start_hint.clone() {
+        Some(hint) => hint,
+        None => new.start_hint(deadline).await?,
+    };
+    old.has_hint(&hint, deadline).await
 }
