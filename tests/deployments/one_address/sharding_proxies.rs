@@ -95,6 +95,38 @@ async fn p1_locks_exclude_behind_a_proxy_with_resp3_whose_user_may_not_run_info(
     assert_locks_are_exclusive(&ShardingProxy::in_front_of(&ports).url()).await;
 }
 
+/// As with Redis 8.12, nothing that a script can read tells the servers apart.
+fn anonymous(servers: &[Server], port: u16) -> Proxy {
+    for server in servers {
+        server.command::<()>(&["ACL", "SETUSER", "default", "-info"]);
+    }
+    let proxy = Proxy::in_front_of(port);
+    proxy.hide_interpreter();
+    proxy
+}
+
+#[tokio::test]
+async fn p1_locks_exclude_behind_a_proxy_whose_servers_cannot_be_told_apart() {
+    let (servers, ports) = shards();
+    let sharding = ShardingProxy::in_front_of(&ports);
+    assert_locks_are_exclusive(&anonymous(&servers, sharding.port()).url()).await;
+}
+
+#[tokio::test]
+async fn a_single_server_without_an_identity_is_unsharded_even_if_it_refuses_writes_at_first() {
+    let servers = [Server::start()];
+    let [server] = &servers;
+    let proxy = anonymous(&servers, server.port);
+    assert_unsharded(server, &[proxy.url()]).await;
+
+    server.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]);
+    let locker = Locker::connect(proxy.url()).await.unwrap();
+    server.command::<()>(&["CONFIG", "SET", "maxmemory", "0"]);
+    let guard = locker.mutex("k").ttl(TTL).lock().await.unwrap();
+    let pipeline = redis::pipe().set("untagged", 1).ignore().clone();
+    guard.commit::<()>(&pipeline).await.unwrap();
+}
+
 /// The proxy refuses scripts without keys, so no check on connecting can run.
 #[tokio::test]
 async fn p1_locks_exclude_behind_a_proxy_whose_user_may_not_access_the_probe_keys() {

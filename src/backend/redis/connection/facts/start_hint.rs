@@ -44,9 +44,9 @@ impl Default for Marks {
     }
 }
 
-/// Returns `false` if Lua's `tostring` has hidden an address, as in `table: <opaque>`.
-pub(crate) fn shows_address(text: &str) -> bool {
-    text.contains(|c: char| c.is_ascii_digit())
+/// Returns `true` if an identifier has neither an address nor an ID in it, as in `table: <opaque>`.
+pub(crate) fn is_blank(identifier: &str) -> bool {
+    !identifier.contains(|c: char| c.is_ascii_digit())
 }
 
 impl Connection {
@@ -60,7 +60,7 @@ impl Connection {
         let mark = marks.script(last);
         let is_marked = OptionFuture::from((last > 0).then(|| self.has_mark(&mark, deadline)));
         let (address, is_marked) = tokio::join!(self.interpreter(deadline), is_marked);
-        if shows_address(address.as_ref()?) {
+        if !is_blank(address.as_ref()?) {
             return address.map(StartHint::Interpreter);
         }
         if is_marked.unwrap_or(Some(false))? {

@@ -22,16 +22,15 @@ impl Server {
         }
         let unused_key = self.unused_key();
         let connection = self.router.any(&unused_key, deadline).await?;
-        let (permissions, slots, may_have_shards) = tokio::join!(
+        let (permissions, slots, identifiers) = tokio::join!(
             self.check_permissions(&connection, &unused_key, deadline),
             self.check_slots(&connection, deadline),
-            self.may_have_shards(&connection, deadline),
+            self.compare_identifiers(&connection, deadline),
         );
         slots?;
         permissions?;
-        if may_have_shards? {
-            self.check_shards(&connection, deadline).await?;
-        }
+        self.check_shards(&connection, identifiers?, deadline)
+            .await?;
         if self.layout().is_proxied() {
             connection.report_sharded();
         }

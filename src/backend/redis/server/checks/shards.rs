@@ -9,7 +9,8 @@
 //! identifier for its server. Usually they all return the same one, and nothing is written.
 //! Different identifiers are not proof, however, because a single server can have several Lua
 //! interpreters or replace its interpreter. We confirm a difference by sending scripts that all
-//! increment the same second key.
+//! increment the same second key. We also do so if the identifiers are blank, as on Redis 8.12 for a
+//! user without `INFO`.
 //!
 //! Services such as Redis Software reject a script that declares keys in several slots, which keeps
 //! locks safe. They do not check undeclared keys, though, so commits still need to know whether
@@ -22,6 +23,7 @@ use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::facts::layout::Layout;
+use crate::backend::redis::connection::facts::start_hint::is_blank;
 use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script};
@@ -33,33 +35,52 @@ use crate::types::key::Key;
 /// the same one is 1 in 2^31.
 const VISITS: u8 = 32;
 
+/// What the servers' identifiers suggest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Identifiers {
+    /// They are all the same, or no script could run, for example because the user cannot access its key.
+    Equal,
+    Different,
+    /// They would be the same on any server.
+    Blank,
+}
+
 impl Server {
-    /// Returns `true` if scripts may be running on several servers, as far as we can tell without
-    /// writing. Returns `false` if none of the scripts can run, for example because the user cannot
-    /// access their keys.
-    pub(super) async fn may_have_shards(
+    /// Compares the servers that scripts run on, without writing.
+    pub(super) async fn compare_identifiers(
         &self,
         connection: &Connection,
         deadline: Instant,
-    ) -> Result<bool, Fault> {
+    ) -> Result<Identifiers, Fault> {
         if let Router::Cluster(_) = self.router {
-            return Ok(false);
+            return Ok(Identifiers::Equal);
         }
         let code = self.scripts.get(Script::Identity);
         let identify = || code.eval(&[&self.unused_key()], &[], "");
-        let identities = visit(connection, identify, deadline).await?;
-        Ok(identities.iter().any(|one| *one != identities[0]))
+        let all = visit(connection, identify, deadline).await?;
+        Ok(match redis::from_redis_value_ref::<String>(&all[0]) {
+            _ if all.iter().any(|one| *one != all[0]) => Identifiers::Different,
+            Ok(text) if is_blank(&text) => Identifiers::Blank,
+            _ => Identifiers::Equal,
+        })
     }
 
     /// Determines whether the keys are sharded, and how.
     pub(super) async fn check_shards(
         &self,
         connection: &Connection,
+        identifiers: Identifiers,
         deadline: Instant,
     ) -> Result<(), Fault> {
-        let any_key = || self.unused_key();
-        if self.share_a_server(connection, any_key, deadline).await? {
+        if identifiers == Identifiers::Equal {
             return Ok(());
+        }
+        let any_key = || self.unused_key();
+        match self.most_visits(connection, any_key, deadline).await? {
+            VISITS => return Ok(()),
+            // The server refuses writes, as a replica or a full server does, and nothing suggests shards.
+            0 if identifiers == Identifiers::Blank => return Ok(()),
+            _ => {}
         }
         if self.layout().has_slots() {
             self.options.layout.raise_to(Layout::SpreadSlots);
@@ -67,7 +88,7 @@ impl Server {
         }
         let lock = Key::new("", self.unused_key());
         let tagged = || format!("{{{}}}:{}", lock.tag(), Uuid::new_v4());
-        let layout = if self.share_a_server(connection, tagged, deadline).await? {
+        let layout = if self.most_visits(connection, tagged, deadline).await? == VISITS {
             Layout::ProxyByHashTag
         } else {
             Layout::ProxyByWholeKey
@@ -76,13 +97,13 @@ impl Server {
         Ok(())
     }
 
-    /// Returns `true` if scripts whose first keys come from `new_key` all run on the same server.
-    async fn share_a_server(
+    /// Sends scripts whose first keys come from `new_key`, and returns the most that one server has counted.
+    async fn most_visits(
         &self,
         connection: &Connection,
         new_key: impl Fn() -> String + Send + Sync,
         deadline: Instant,
-    ) -> Result<bool, Fault> {
+    ) -> Result<u8, Fault> {
         let code = self.scripts.get(Script::CountVisit);
         let count_key = new_key();
         let visits = Argument::Number(VISITS.into());
@@ -94,7 +115,8 @@ impl Server {
         };
         let count = || code.eval(&[&new_key()], &arguments, "");
         let counts = visit(connection, count, deadline).await?;
-        Ok(counts.contains(&Value::Int(VISITS.into())))
+        let counts = counts.into_iter().flat_map(redis::from_redis_value);
+        Ok(counts.max().unwrap_or(0))
     }
 }
 
