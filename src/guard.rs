@@ -358,7 +358,7 @@ impl LockGuard {
     /// cases:
     ///
     /// * It joins readers whose leases were restored along with the stale data. This can happen
-    ///   after a failover, over RESP2, or if the Redis user is not allowed to run `INFO`.
+    ///   after a failover, or if the locker cannot read the server's `INFO`.
     /// * A proxy keeps the reader's connection open while the server restarts.
     ///
     /// # Examples

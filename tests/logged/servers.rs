@@ -13,6 +13,7 @@ use crate::common::overlaps::{hold, overlaps, rivals};
 use crate::common::waiters::each_kind;
 
 const DAY: Duration = Duration::from_hours(24);
+const DEFAULT_TTL: Duration = Duration::from_secs(10);
 const CANNOT_WAIT: &str = "cannot_wait_for_replicas";
 const PROTECTIONS_OFF: &str = "protections_off";
 
@@ -22,9 +23,12 @@ struct Row {
     rights: &'static str,
     query: &'static str,
     imitate: fn(&Proxy),
+    is_behind_twemproxy: bool,
     /// The warning that is logged if locks do not wait for the replica.
     warning: Option<&'static str>,
     restart: Restart,
+    /// The TTL in a restart. With a day, only the closed connection can tell the holder in time.
+    ttl: Duration,
 }
 
 /// When a locker finds out that the server has restarted.
@@ -43,28 +47,39 @@ const STOCK: Row = Row {
     rights: "",
     query: "",
     imitate: |_| (),
+    is_behind_twemproxy: false,
     warning: None,
     restart: Restart::Always,
+    ttl: DAY,
 };
 
 macro_rules! servers {
-    ($($name:ident: { $($field:ident: $value:expr),* $(,)? })*) => {$(
+    ($($(#[$tier:meta])? $name:ident: { $($field:ident: $value:expr),* $(,)? })*) => {$(
         mod $name {
             use super::*;
 
             const ROW: Row = Row { $($field: $value,)* ..STOCK };
 
             #[tokio::test]
+            $(#[$tier])?
             async fn waits_for_its_replica_or_warns() {
                 ROW.assert_waits_or_warns().await;
             }
 
             #[tokio::test]
+            $(#[$tier])?
+            async fn a_lease_survives_the_death_of_the_replica() {
+                ROW.assert_lease_survives().await;
+            }
+
+            #[tokio::test]
+            $(#[$tier])?
             async fn closed_connections_cause_no_pause() {
                 ROW.assert_no_pause().await;
             }
 
             #[tokio::test]
+            $(#[$tier])?
             async fn an_empty_restart_gives_no_second_holder_or_a_warning_says_so() {
                 ROW.assert_no_second_holder().await;
             }
@@ -80,8 +95,12 @@ servers! {
     without_channels: { rights: "resetchannels" }
     io_threads: { arguments: &["--io-threads", "2"] }
     io_threads_without_info: { arguments: &["--io-threads", "2"], rights: "-@dangerous" }
-    resp2: { query: "?protocol=resp2", warning: Some(PROTECTIONS_OFF), restart: Restart::Never }
-    without_hello: { imitate: Proxy::refuse_hello, warning: Some(PROTECTIONS_OFF), restart: Restart::Never }
+    hidden_interpreter: { rights: "-@dangerous resetchannels", imitate: Proxy::hide_interpreter }
+    resp2: { query: "?protocol=resp2", ttl: DEFAULT_TTL }
+    resp2_without_info: { query: "?protocol=resp2", rights: "-@dangerous", ttl: DEFAULT_TTL }
+    without_hello: { imitate: Proxy::refuse_hello, ttl: DEFAULT_TTL }
+    #[ignore = "extended: needs twemproxy"]
+    twemproxy: { is_behind_twemproxy: true, warning: Some(PROTECTIONS_OFF), restart: Restart::Never }
     azure_cache: { imitate: |proxy| tell_server_section_and(proxy, "role:master") }
     upstash: { imitate: upstash, restart: Restart::AfterOutage }
     elasticache_serverless: {
@@ -136,21 +155,31 @@ fn envoy(proxy: &Proxy) {
     }
 }
 
+/// The proxy that a locker connects to, and whatever has to keep running behind it.
+type Address = (Proxy, Option<Twemproxy>);
+
 impl Row {
     fn launch(&self) -> Launch {
         let user = format!("user ann on >pw ~* &* +@all {}", self.rights);
         Launch::with(self.arguments).configuration(user)
     }
 
-    fn address_of(&self, server: &Server) -> Proxy {
-        let address = Proxy::in_front_of(server.port);
-        (self.imitate)(&address);
-        address
+    fn address_of(&self, server: &Server) -> Address {
+        let twemproxy = (self.is_behind_twemproxy).then(|| Twemproxy::in_front_of(&[server.port]));
+        let proxy = Proxy::in_front_of(twemproxy.as_ref().map_or(server.port, Twemproxy::port));
+        (self.imitate)(&proxy);
+        (proxy, twemproxy)
     }
 
     async fn connect(&self, builder: Builder, address: &Proxy) -> Locker {
-        let url = format!("redis://ann:pw@{}/{}", address.server(), self.query);
-        let builder = builder.ttl(DAY).command_timeout(DEADLINE);
+        // twemproxy has no users.
+        let login = if self.is_behind_twemproxy {
+            ""
+        } else {
+            "ann:pw@"
+        };
+        let url = format!("redis://{login}{}/{}", address.server(), self.query);
+        let builder = builder.ttl(self.ttl).command_timeout(DEADLINE);
         builder.connect(url).await.unwrap()
     }
 
@@ -158,7 +187,7 @@ impl Row {
         logs::capture();
         let set = Replicated::with(1, self.launch());
         set.servers[0].until_confirming("ready");
-        let address = self.address_of(&set.servers[0]);
+        let (address, _behind) = self.address_of(&set.servers[0]);
         address.record_requests();
         let locker = self.connect(Locker::builder(), &address).await;
         // A busy machine can make the first probe miss the replica.
@@ -179,10 +208,24 @@ impl Row {
         }
     }
 
+    async fn assert_lease_survives(&self) {
+        let mut set = Replicated::with(1, self.launch());
+        set.servers[0].until_confirming("ready");
+        let (address, _behind) = self.address_of(&set.servers[0]);
+        let builder = Locker::builder().restart_grace(Duration::ZERO);
+        let locker = self.connect(builder, &address).await;
+        let guards = hold(each_kind(&locker)).await;
+        set.servers[1].kill();
+        for guard in &guards {
+            guard.renew().await.unwrap();
+        }
+        locker.mutex("new").run(async |_| ()).await.unwrap();
+    }
+
     async fn assert_no_pause(&self) {
         logs::capture();
         let server = self.launch().start().unwrap();
-        let address = self.address_of(&server);
+        let (address, _behind) = self.address_of(&server);
         // This sits out the wait for a new server, if there is one.
         let locker = self.connect(Locker::builder(), &address).await;
         address.cut();
@@ -195,10 +238,11 @@ impl Row {
     async fn assert_no_second_holder(&self) {
         logs::capture();
         let mut server = self.launch().start().unwrap();
-        let [link, address] = [(); 2].map(|()| self.address_of(&server));
+        let addresses = [(); 2].map(|()| self.address_of(&server));
+        let [(link, _), (address, _)] = &addresses;
         let (holder, rival) = tokio::join!(
-            self.connect(Locker::builder().flush_timeout(Duration::ZERO), &link),
-            self.connect(Locker::builder(), &address),
+            self.connect(Locker::builder().flush_timeout(Duration::ZERO), link),
+            self.connect(Locker::builder(), address),
         );
         if self.restart == Restart::Never {
             return assert_eq!(logs::count(&address.server(), PROTECTIONS_OFF), 1);

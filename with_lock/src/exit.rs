@@ -59,8 +59,8 @@ const RUST_ADVICE: &[(&str, &str)] = &[
         "add +info to the user's ACL rule, or accept that with --allow-eviction",
     ),
     (
-        "set both wait_for_replicas and restart_grace",
-        "accept that with protocol=resp2 in the URL or with both --replicas and --restart-grace",
+        "by setting wait_for_replicas and restart_grace to 0",
+        "with protocol=resp2 in the URL",
     ),
     ("ttl must be", "--ttl must be"),
     (": ttl is ", ": --ttl is "),

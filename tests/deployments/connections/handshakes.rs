@@ -157,7 +157,6 @@ async fn falling_back_to_resp2_takes_at_most_three_connections() {
     for (command, error, most) in [
         ("HELLO", "ERR unknown command 'HELLO'", 2),
         ("HELLO", "ERR syntax error", 3),
-        // This is what twemproxy does.
         ("HELLO", HANG_UP, 3),
         ("SUBSCRIBE", HANG_UP, 3),
         ("CLIENT", HANG_UP, 3),

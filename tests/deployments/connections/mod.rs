@@ -5,4 +5,5 @@ mod handshakes;
 mod idle_connections;
 mod other_protocols;
 mod out_of_sync_replies;
+mod resp2;
 mod standbys;

@@ -30,6 +30,11 @@ impl Twemproxy {
         Self::start(servers, "  hash_tag: \"{}\"\n")
     }
 
+    /// Returns the loopback port that the proxy listens on.
+    pub fn port(&self) -> u16 {
+        self.port.number
+    }
+
     /// Returns the proxy's URL.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/{NO_GRACE}", self.port.number)

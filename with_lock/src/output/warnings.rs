@@ -46,6 +46,7 @@ pub(crate) enum Warnings {
 #[derive(Clone, Copy)]
 pub(crate) struct Accepted {
     pub(crate) eviction: bool,
+    /// `?protocol=resp2` accepts a proxy that lacks the commands which the protections need.
     pub(crate) resp2: bool,
 }
 
@@ -57,9 +58,13 @@ impl Warnings {
 
     fn includes(self, name: &str) -> bool {
         match (self, name) {
-            (Self::All, _) | (Self::ForRun(_), "cannot_wait_for_replicas") => true,
-            (Self::ForRun(accepted), "cannot_check_server") => !accepted.eviction,
-            (Self::ForRun(accepted), "protections_off") => !accepted.resp2,
+            (Self::All, _) => true,
+            (Self::ForRun(accepted), "cannot_check_server") => {
+                !accepted.eviction && !accepted.resp2
+            }
+            (Self::ForRun(accepted), "cannot_wait_for_replicas" | "protections_off") => {
+                !accepted.resp2
+            }
             _ => EXCLUSION_WARNINGS.contains(&name),
         }
     }

@@ -79,13 +79,14 @@ fn a_run_warns_that_it_cannot_wait_for_a_replica_unless_that_is_turned_off() {
 }
 
 #[test]
-fn a_run_warns_that_resp2_turns_the_protections_off_unless_that_is_accepted() {
+fn a_run_warns_that_a_proxy_turns_the_protections_off_unless_that_is_accepted() {
     let server = Server::start();
     let link = Proxy::in_front_of(server.port);
     link.refuse_hello();
+    link.answer("INFO", "");
     let url = format!("redis://{}", link.server());
     let command = |query, line| with_url(&server, &format!("{url}{query}"), line);
-    let advice = "protocol=resp2 in the URL or with both --replicas and --restart-grace";
+    let advice = "accept that with protocol=resp2 in the URL";
     for options in ["", "--replicas 0", "--restart-grace 0"] {
         assert_warns(command("", options), advice);
     }
@@ -95,6 +96,21 @@ fn a_run_warns_that_resp2_turns_the_protections_off_unless_that_is_accepted() {
     }
     assert_silent(command("", "--replicas 0 --restart-grace 0 job -- true"));
     assert_silent(command("", "status job"));
+}
+
+#[test]
+fn a_url_that_asks_for_resp2_accepts_a_proxy_that_refuses_info_and_wait() {
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    link.refuse_hello();
+    let url = format!("redis://{}{NO_GRACE}", link.server());
+    let command = |query, line| with_url(&server, &format!("{url}{query}"), line);
+    assert_silent(command("", "job -- true"));
+    link.answer("INFO", "ERR unsupported command 'INFO'");
+    assert_warns(command("", ""), "redis refuses INFO");
+    link.answer("WAIT", "ERR unsupported command 'WAIT'");
+    assert_warns(command("", "--allow-eviction"), "--replicas 0");
+    assert_silent(command("&protocol=resp2", "job -- true"));
 }
 
 #[test]
@@ -109,12 +125,13 @@ fn each_server_of_a_deployment_needs_a_url_that_asks_for_resp2() {
     let servers = Servers::start(3);
     let link = Proxy::in_front_of(servers.0[0].port);
     link.refuse_hello();
+    link.answer("INFO", "");
     let ports = [link.port(), servers.0[1].port, servers.0[2].port];
     let [first, second, third] = ports.map(|port| format!("redis://127.0.0.1:{port}"));
     let urls = format!("{first} {second} {third}?protocol=resp2");
     let mut command = with_url(&servers.0[0], &urls, "--quorum job -- cat");
     let mut running = Running::start(command.stdin(Stdio::piped()));
-    assert!(running.diagnostic().contains("over RESP2"));
+    assert!(running.diagnostic().contains("closes the connection"));
     assert_eq!(running.end().code, Some(0));
 }
 

@@ -38,6 +38,7 @@ use crate::backend::redis::dial::endpoint::{self, Endpoint};
 use crate::backend::redis::dial::extra_attempts;
 use crate::backend::redis::dial::lookups::Lookups;
 use crate::backend::redis::dial::protocol::Protocols;
+use crate::backend::redis::dial::resp2::Resp2;
 use crate::backend::redis::dial::scheme;
 use crate::backend::redis::dial::settings::{ConnectOptions, await_provider};
 use crate::backend::redis::dial::stream::Dialler;
@@ -84,6 +85,7 @@ pub(crate) struct Connector {
     /// is `None` until the first successful connection.
     hang_threshold: Mutex<Option<Duration>>,
     pub(super) protocols: Protocols,
+    pub(super) resp2: Resp2,
     pub(super) subscriber: Subscriber,
     /// Whether the error that `fault` last converted in this outage was an answer in another protocol.
     /// A call often runs out of time during the next attempt, and its error should still name that cause.
@@ -138,6 +140,7 @@ impl Connector {
             options,
             hang_threshold: Mutex::default(),
             protocols: Protocols::default(),
+            resp2: Resp2::default(),
             last_master: LastMaster::default(),
             had_foreign_answer: AtomicBool::new(false),
             login_refusals: Arc::new(login_refusals),
@@ -333,6 +336,7 @@ impl Connector {
         &self,
         target: &Target,
         settings: RedisConnectionInfo,
+        will_look: bool,
         deadline: Instant,
     ) -> Result<Result<Connection, RedisError>, Fault> {
         let id = LAST_CONNECTION_ID.fetch_add(1, Ordering::Relaxed) + 1;
@@ -343,7 +347,7 @@ impl Connector {
             .set_write_backpressure_boundary(MAX_WRITE_BYTES);
         let speaks_resp3 = settings.protocol() != ProtocolVersion::RESP2;
         let replicas = ReplicaWait::new(match self.endpoint.wants_pushes() {
-            true => Setting::new(self.options.replicas, speaks_resp3, &self.masters),
+            true => Setting::new(self.options.replicas, will_look, &self.masters),
             false => Setting::Off,
         });
         if speaks_resp3 {
@@ -358,7 +362,7 @@ impl Connector {
             Ok(dialled) => Ok(dialled.map(|dialled| {
                 let channel = self.subscriber.choose_channel();
                 let marks = restarts::marks_at(&target.server);
-                let looks = Looks::new(Arc::clone(&self.inspector), marks, speaks_resp3);
+                let looks = Looks::new(Arc::clone(&self.inspector), marks, will_look);
                 Connection::new(dialled, health, channel, speaks_resp3, replicas, looks)
             })),
             Err(_) => Err(self.timeout_fault(&target.server)),

@@ -1,42 +1,36 @@
 //! Negotiates the protocol of a new connection.
 //!
-//! RESP2 turns the default protections off, so we only use it on proof that RESP3 is not available:
+//! Over RESP2, a holder notices a restart later than its rivals on RESP3 expect, so we only use it on proof
+//! that RESP3 is not available:
 //!
 //! - The URL asks for it.
 //! - The server refuses `HELLO` with a message that we recognize. We remember that for
-//!   [`RESP3_RETRY_AFTER`].
+//!   [`RETRY_AFTER`].
 //! - `HELLO` fails in another way, and then fails again on a RESP2 connection that has just worked.
 //! - The server closes two connections in a row while we are enabling pushes. The second one
 //!   subscribes one step at a time. See [`Publish`].
 //!
 //! The last two can still be a coincidence, so their connection is provisional, and neither counts once
 //! RESP3 has worked. Any other failure is an outage.
-//!
-//! With RESP2, setup only sends `PING` and the commands that the URL requires (`AUTH` and `SELECT`),
-//! because proxies close the connection on an unknown command.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redis::{ProtocolVersion, RedisConnectionInfo};
+use redis::ProtocolVersion;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::push::MissingPush;
-use crate::backend::redis::dial::auth::{log_in, say_hello};
+use crate::backend::redis::dial::auth::say_hello;
 use crate::backend::redis::dial::connector::{Connector, Target};
 use crate::backend::redis::dial::subscribe::{Publish, SubscribeOutcome};
 use crate::backend::redis::errors::class::{Resp3Refusal, is_protocol_mismatch};
 use crate::backend::redis::errors::server_error::ServerError;
 use crate::error::Fault;
-use crate::telemetry::events::event;
-use crate::telemetry::throttle::Throttle;
 
-/// How long to wait before trying RESP3 again on a server that refused it, in case the server has
-/// been upgraded.
-const RESP3_RETRY_AFTER: Duration = Duration::from_secs(60 * 60);
+/// How long to wait before trying again what a server has refused, in case it has been upgraded.
+pub(super) const RETRY_AFTER: Duration = Duration::from_hours(1);
 
 /// What a connector knows about the protocols at its address.
 #[derive(Default)]
@@ -46,9 +40,6 @@ pub(super) struct Protocols {
     has_completed_setup: AtomicBool,
     /// Until this time, the server is assumed not to support RESP3.
     resp2_until: Mutex<Option<Instant>>,
-    /// Throttles the warning that the server does not support user names.
-    user_warning: Throttle,
-    unprotected_warning: Throttle,
 }
 
 /// The reason a RESP3 connection could not be opened.
@@ -112,11 +103,12 @@ impl Connector {
             Ok(connection) => {
                 known.has_accepted_hello.store(true, Ordering::Relaxed);
                 known.has_completed_setup.store(true, Ordering::Relaxed);
+                self.resp2.on_look_survived();
                 Ok(connection)
             }
             Err(Refused(why)) => {
                 let connection = resp2().await?;
-                *self.protocols.resp2_until.lock() = Some(Instant::now() + RESP3_RETRY_AFTER);
+                *self.protocols.resp2_until.lock() = Some(Instant::now() + RETRY_AFTER);
                 Ok(self.fall_back_to(connection, why))
             }
             Err(HungUp(_)) if has_hung_up && !known.has_completed_setup.load(Ordering::Relaxed) => {
@@ -130,14 +122,6 @@ impl Connector {
     /// Tells the operator what a RESP2 connection lacks, and returns it.
     fn fall_back_to(&self, connection: Connection, cause: &'static str) -> Connection {
         self.subscriber.warn(MissingPush::All, cause);
-        let has_default =
-            self.options.restart_grace.is_automatic() || self.options.replicas.is_none();
-        if has_default
-            && self.endpoint.wants_pushes()
-            && self.protocols.unprotected_warning.allows(())
-        {
-            report_unprotected(Arc::clone(connection.server()), cause);
-        }
         connection
     }
 
@@ -154,7 +138,7 @@ impl Connector {
             // redis-rs would send `CLIENT SETINFO` along with `HELLO`, and report a hang-up on either
             // in the same way, even if `HELLO` has got an error that explains it.
             let settings = settings.set_skip_set_lib_name();
-            let connected = self.connect(target, settings, deadline).await?;
+            let connected = self.connect(target, settings, true, deadline).await?;
             let mut connection = connected.map_err(|error| match Resp3Refusal::of(&error) {
                 Some(Resp3Refusal::Known) => Resp3Error::Refused(UNSUPPORTED),
                 Some(Resp3Refusal::Forbidden) => Resp3Error::Refused(
@@ -185,35 +169,4 @@ impl Connector {
             }
         }
     }
-
-    async fn open_resp2(&self, target: &Target, deadline: Instant) -> Result<Connection, Fault> {
-        let settings = RedisConnectionInfo::default()
-            .set_protocol(ProtocolVersion::RESP2)
-            .set_skip_set_lib_name();
-        let connection = self.connect(target, settings, deadline).await?;
-        let connection = connection.map_err(|error| self.fault(error))?;
-        let wanted = target.dialler.info.redis_settings();
-        log_in(&connection, wanted, &self.protocols.user_warning, deadline).await?;
-        if wanted.db() != 0 {
-            let mut select = redis::cmd("SELECT");
-            if let Err(fault) = connection.request(select.arg(wanted.db()), deadline).await {
-                connection.refuse_sentinel(deadline).await?;
-                return Err(fault);
-            }
-        }
-        connection.ping(deadline).await?;
-        Ok(connection)
-    }
-}
-
-fn report_unprotected(server: Arc<str>, cause: &'static str) {
-    event!(
-        warn,
-        "protections_off",
-        %server,
-        cause,
-        "over RESP2, locks do not wait for a replica or for a server that has just started, so a \
-         failover or a restart could give a lock two holders: use RESP3, or set both \
-         wait_for_replicas and restart_grace"
-    );
 }

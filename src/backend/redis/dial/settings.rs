@@ -39,9 +39,12 @@ pub(crate) struct ConnectOptions {
 impl ConnectOptions {
     /// Returns `true` if a default relies on `INFO`, and a server that refuses it is still used.
     pub(super) fn has_checks(&self) -> bool {
-        let grace = &self.restart_grace;
-        !grace.is_explicit()
-            && (!self.allows_eviction || grace.is_automatic() || self.replicas.is_none())
+        !self.restart_grace.is_explicit() && (!self.allows_eviction || self.has_default_wait())
+    }
+
+    /// Returns `true` unless both `restart_grace` and `wait_for_replicas` are set.
+    pub(super) fn has_default_wait(&self) -> bool {
+        self.restart_grace.is_automatic() || self.replicas.is_none()
     }
 
     #[cfg(test)]

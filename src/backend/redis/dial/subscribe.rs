@@ -125,7 +125,10 @@ impl Subscriber {
         }
         connection.channel = grants.name;
         connection.is_provisional = grants.is_provisional;
-        connection.try_wait(deadline).await?;
+        if connection.replicas.is_required() {
+            // If a proxy hangs up on `WAIT`, find that out while we can still fall back.
+            connection.role_from_wait(deadline).await?;
+        }
         Ok(grants.subscription)
     }
 

@@ -33,8 +33,9 @@ use crate::util::fork::PerProcess;
 const GRACE: Duration = Duration::from_secs(2);
 /// A cluster node refuses holders too for its first 2 s.
 const CLUSTER_GRACE: Duration = Duration::from_secs(4);
-/// With the default TTL, a holder has tried to renew its lease by then.
-const SWITCHOVER_GRACE: Duration = Duration::from_secs(4);
+/// With the default TTL, a holder has tried to renew its lease by then. Only that tells it of a new master
+/// or, over RESP2, of a closed connection.
+const RENEWAL_GRACE: Duration = Duration::from_secs(4);
 /// A server that has been up for longer needs no grace, because leases with the default TTL have expired.
 const YOUNG: Duration = Duration::from_secs(10);
 /// Replaces [`YOUNG`] if we have seen another process at the address, so that this is no first start.
@@ -157,12 +158,14 @@ impl Address {
         let young = last.map_or(YOUNG, |_| YOUNG_AFTER_RESTART);
         let grace = if info.is_cluster_node {
             CLUSTER_GRACE
+        } else if info.is_over_resp2 {
+            RENEWAL_GRACE
         } else {
             GRACE
         };
         let has_unreplicated_leases = self.last_unreplicated.is_some_and(|it| now < it + YOUNG);
         let (cause, grace) = match info.uptime {
-            _ if has_unreplicated_leases => (GraceCause::Switchover, SWITCHOVER_GRACE),
+            _ if has_unreplicated_leases => (GraceCause::Switchover, RENEWAL_GRACE),
             Some(uptime) => (GraceCause::Start, grace.min(remaining_grace(young, uptime))),
             None if had_outage || info.is_loading || last.is_some() => {
                 (GraceCause::Suspicion, grace)
@@ -322,7 +325,7 @@ mod tests {
 
     #[test]
     fn a_new_master_has_a_grace_period_for_10_seconds_after_an_unreplicated_write() {
-        for (age, expected) in [(9, SWITCHOVER_GRACE), (10, Duration::ZERO)] {
+        for (age, expected) in [(9, RENEWAL_GRACE), (10, Duration::ZERO)] {
             let (mut starts, start) = (Starts::default(), Instant::now());
             let now = start + Duration::from_secs(age);
             wait(&mut starts, "address", "old", 1000, start);

@@ -26,6 +26,7 @@ pub(crate) struct ServerInfo {
     pub(crate) uptime: Option<i64>,
     pub(crate) is_loading: bool,
     pub(crate) is_cluster_node: bool,
+    pub(crate) is_over_resp2: bool,
     /// If the server may have started from persisted data, [when](latest_start) it did.
     pub(crate) restored_by: Option<u64>,
     /// The `maxmemory-policy`, if the server may evict locks.
@@ -139,6 +140,7 @@ impl ServerInfo {
             uptime,
             is_loading: is_positive("loading"),
             is_cluster_node: is_positive("cluster_enabled"),
+            is_over_resp2: false,
             restored_by: uptime.filter(|_| may_have_old_data).map(latest_start),
             eviction: text("maxmemory_policy")
                 .map(|policy| policy.to_lowercase())

@@ -1,8 +1,7 @@
 //! Keeps a connection's [`ServerInfo`] up to date.
 //!
-//! A connection for locks *looks* at `INFO` in the round trip that enables pushes, and again before a
-//! grant if the answer is older than a minute. Over RESP2 it never does, because that may be a proxy
-//! which closes the connection on an unknown command.
+//! A connection for locks *looks* at `INFO` when it opens, and again before a grant if the answer is older
+//! than a minute. `dial/resp2.rs` has the exceptions.
 //!
 //! The common ACL rule `-@dangerous` forbids `INFO`. We then find out what we can with other commands.
 
@@ -80,10 +79,10 @@ pub(crate) struct Looks {
 }
 
 impl Looks {
-    pub(crate) fn new(inspector: Arc<Inspector>, marks: Arc<Marks>, speaks_resp3: bool) -> Self {
+    pub(crate) fn new(inspector: Arc<Inspector>, marks: Arc<Marks>, will_look: bool) -> Self {
         let unknown = ServerInfo {
             // The first look may probe for a replica before it has found this out.
-            defers_acknowledgements: speaks_resp3,
+            defers_acknowledgements: will_look,
             ..ServerInfo::default()
         };
         Self {
@@ -105,6 +104,10 @@ impl Connection {
     /// Returns what the server has last reported on this connection.
     pub(crate) fn info(&self) -> Arc<ServerInfo> {
         Arc::clone(&self.looks.newest.lock().0)
+    }
+
+    pub(crate) fn has_looked(&self) -> bool {
+        self.looks.newest.lock().1.is_some()
     }
 
     /// Like [`info`](Self::info), but returns `None` if that is too old for a grant.
@@ -171,6 +174,7 @@ impl Connection {
             Err(fault) if inspector.info_answered.on_error(&fault) => old.after_refusal(fault),
             outcome => outcome?,
         };
+        info.is_over_resp2 = !self.speaks_resp3;
         // Whatever the answer has left open takes another round trip.
         let deadline = deadline.max(Instant::now() + inspector.timeout);
         let compared = match clock.flatten() {
@@ -202,8 +206,8 @@ impl Connection {
         let text = |name| redis::from_redis_value_ref::<String>(hello.get(name)?).ok();
         info.is_cluster_node = text("mode").is_some_and(|mode| mode == "cluster");
         // We cannot tell whether it has I/O threads, and a ping costs much less than a tick.
-        info.defers_acknowledgements = text("server").is_some_and(|name| name == "redis")
-            && text("version").is_some_and(|version| threads_defer(&version));
+        info.defers_acknowledgements = text("server").is_none_or(|name| name == "redis")
+            && text("version").is_none_or(|version| threads_defer(&version));
         Ok(())
     }
 
@@ -215,7 +219,7 @@ impl Connection {
         *self.looks.newest.lock() = (info, Some(Instant::now()));
     }
 
-    /// Reads `INFO`, even over RESP2. Fails if the server refuses.
+    /// Reads `INFO`, even if the connection does not look. Fails if the server refuses.
     pub(crate) async fn require_info(&self, deadline: Instant) -> Result<ServerInfo, Fault> {
         let reply = self.request(&redis::cmd("INFO"), deadline).await?;
         let info = redis::from_redis_value(reply);

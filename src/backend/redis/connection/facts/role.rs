@@ -12,8 +12,11 @@ use crate::error::{Fault, RefusalReason};
 
 impl Connection {
     /// Asks for the server's current role with `HELLO`, which needs no permission after Redis 6.0.
-    /// Returns `None` over RESP2, or if the server does not tell.
+    /// RESP2 has only `WAIT` for that. Returns `None` if the server does not tell.
     pub(crate) async fn fetch_role(&self, deadline: Instant) -> Result<Option<Role>, Fault> {
+        if !self.speaks_resp3 {
+            return self.role_from_wait(deadline).await;
+        }
         Ok(self.hello(deadline).await?.get("role").and_then(parse))
     }
 

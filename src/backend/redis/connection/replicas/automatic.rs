@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::info::{Replicas, ServerInfo};
+use crate::backend::redis::connection::facts::info::{Replicas, Role, ServerInfo};
 use crate::backend::redis::connection::facts::layout::KnownLayout;
 use crate::backend::redis::connection::facts::look::Answered;
 use crate::backend::redis::connection::replicas::report::Reports;
@@ -351,20 +351,21 @@ impl Automatic {
         Ok(Replicas::Probed { has_answered })
     }
 
-    /// Fails if a proxy hangs up on `WAIT`, so that the caller falls back to RESP2, which never sends it.
-    pub(super) async fn try_wait(
+    pub(super) async fn role_from_wait(
         &self,
         connection: &Connection,
         deadline: tokio::time::Instant,
-    ) -> Result<(), Fault> {
-        // This returns immediately.
+    ) -> Result<Option<Role>, Fault> {
         let wait = redis::cmd("WAIT").arg(0).arg(1).take();
         match connection.request(&wait, deadline).await {
-            Ok(_) => self.masters.wait_answered.set(),
-            Err(fault) if fault.is_error_reply() => {}
-            Err(fault) => return Err(fault),
+            Ok(_) => {
+                self.masters.wait_answered.set();
+                Ok(Some(Role::Master))
+            }
+            Err(fault) if is_wait_on_a_replica(&fault) => Ok(Some(Role::Replica)),
+            Err(fault) if fault.is_error_reply() => Ok(None),
+            Err(fault) => Err(fault),
         }
-        Ok(())
     }
 
     /// Reports that a sharding proxy keeps us from waiting for the replica that the connection has seen.

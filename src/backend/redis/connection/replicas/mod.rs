@@ -20,7 +20,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::info::{Replicas, ServerInfo};
+use crate::backend::redis::connection::facts::info::{Replicas, Role, ServerInfo};
 use crate::backend::redis::connection::replicas::automatic::{Automatic, Masters};
 use crate::backend::redis::connection::replicas::forecast::Forecast;
 use crate::backend::redis::connection::replicas::state::LookNeed;
@@ -59,14 +59,13 @@ pub(crate) enum Proof {
 
 impl Setting {
     /// `count` is the value of `wait_for_replicas`, if it is set.
-    pub(crate) fn new(count: Option<u32>, speaks_resp3: bool, masters: &Arc<Masters>) -> Self {
+    pub(crate) fn new(count: Option<u32>, will_look: bool, masters: &Arc<Masters>) -> Self {
         match count {
             Some(count @ 1..) => Self::Explicit(RequiredReplicas {
                 count,
                 ..masters.required
             }),
-            None if speaks_resp3 => Self::Automatic(Automatic::new(masters)),
-            // A RESP2 server may be a proxy that closes the connection on an unknown command.
+            None if will_look => Self::Automatic(Automatic::new(masters)),
             None | Some(0) => Self::Off,
         }
     }
@@ -200,11 +199,12 @@ impl Connection {
         }
     }
 
-    /// If a new connection is going to wait for a replica by default, checks that it survives `WAIT`.
-    pub(crate) async fn try_wait(&self, deadline: Instant) -> Result<(), Fault> {
+    /// Sends a `WAIT` that returns immediately, if the connection waits for replicas by default. Only a
+    /// master accepts it. Fails if a proxy hangs up on it.
+    pub(crate) async fn role_from_wait(&self, deadline: Instant) -> Result<Option<Role>, Fault> {
         match self.replicas.automatic() {
-            Some(it) if it.expects_replica() => it.try_wait(self, deadline).await,
-            _ => Ok(()),
+            Some(automatic) => automatic.role_from_wait(self, deadline).await,
+            None => Ok(None),
         }
     }
 
