@@ -151,6 +151,20 @@ async fn a_server_that_only_refuses_the_credentials_in_hello_is_used_with_resp2(
     hand_over(&server, &two_lockers(&url).await).await;
 }
 
+/// An Envoy listener that is set to RESP3 refuses a client that has not said `HELLO`.
+#[tokio::test]
+async fn p13_a_locker_follows_a_proxy_that_changes_from_resp2_to_resp3() {
+    let server = Server::start();
+    let proxy = Proxy::in_front_of(server.port);
+    proxy.answer("HELLO", "NOPROTO unsupported protocol version");
+    let locker = Locker::connect(proxy.url()).await.unwrap();
+    proxy.unblock_command("HELLO");
+    // Only a RESP2 connection starts with this.
+    proxy.answer("PING", "NOPROTO unsupported protocol version");
+    proxy.cut();
+    assert!(speaks_resp3(&server, &locker).await);
+}
+
 #[tokio::test]
 async fn falling_back_to_resp2_takes_at_most_three_connections() {
     let server = Server::start();

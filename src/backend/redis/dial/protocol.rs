@@ -5,7 +5,7 @@
 //!
 //! - The URL asks for it.
 //! - The server refuses `HELLO` with a message that we recognize. We remember that for
-//!   [`RETRY_AFTER`].
+//!   [`RETRY_AFTER`], or until it answers a RESP2 connection with an error.
 //! - `HELLO` fails in another way, and then fails again on a RESP2 connection that has just worked.
 //! - The server closes two connections in a row while we are enabling pushes. The second one
 //!   subscribes one step at a time. See [`Publish`].
@@ -75,7 +75,11 @@ impl Connector {
             return Ok(self.fall_back_to(resp2().await?, "the url asks for RESP2"));
         }
         if *self.protocols.resp2_until.lock() > Some(Instant::now()) {
-            return resp2().await;
+            match resp2().await {
+                // The server may require RESP3 by now, as Envoy can.
+                Err(fault) if fault.is_error_reply() => *self.protocols.resp2_until.lock() = None,
+                opened => return opened,
+            }
         }
         let known = &self.protocols;
         let provisional = |mut connection: Connection, why| {
