@@ -151,6 +151,25 @@ async fn a_server_that_only_refuses_the_credentials_in_hello_is_used_with_resp2(
     hand_over(&server, &two_lockers(&url).await).await;
 }
 
+#[tokio::test]
+async fn a_full_server_is_reported_as_such_if_the_url_names_a_database() {
+    let server = Server::start();
+    let url = format!("redis://127.0.0.1:{}/3{NO_GRACE}", server.port);
+    let lock = Locker::connect(url).await.unwrap().mutex("k");
+    let mut admin = server.client();
+    let mut fill = redis::pipe();
+    fill.cmd("CONFIG").arg(&["SET", "maxclients", "1"]);
+    fill.cmd("CLIENT").arg(&["KILL", "TYPE", "pubsub"]);
+    fill.exec(&mut admin).unwrap();
+    let lock = lock.outage_limit(Duration::ZERO);
+    let is_explained = async {
+        // The first errors are about the connection that was closed.
+        let cause = async || lock.lock().await.unwrap_err().source().unwrap().to_string();
+        while !cause().await.contains("max number of clients") {}
+    };
+    within(DEADLINE, "the error names the cause", is_explained).await;
+}
+
 /// An Envoy listener that is set to RESP3 refuses a client that has not said `HELLO`.
 #[tokio::test]
 async fn p13_a_locker_follows_a_proxy_that_changes_from_resp2_to_resp3() {

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::push::MissingPush;
-use crate::backend::redis::dial::auth::say_hello;
+use crate::backend::redis::dial::auth::{say_hello, select};
 use crate::backend::redis::dial::connector::{Connector, Target};
 use crate::backend::redis::dial::subscribe::{Publish, SubscribeOutcome};
 use crate::backend::redis::errors::class::{Resp3Refusal, is_protocol_mismatch};
@@ -138,10 +138,10 @@ impl Connector {
         const UNSUPPORTED: &str = "the server does not support RESP3";
         loop {
             let settings = target.dialler.info.redis_settings().clone();
-            let has_password = settings.password().is_some();
-            // redis-rs would send `CLIENT SETINFO` along with `HELLO`, and report a hang-up on either
-            // in the same way, even if `HELLO` has got an error that explains it.
-            let settings = settings.set_skip_set_lib_name();
+            let (has_password, db) = (settings.password().is_some(), settings.db());
+            // redis-rs would send `SELECT` and `CLIENT SETINFO` along with `HELLO`, and report a hang-up
+            // on any of them in the same way, even if `HELLO` has got an error that explains it.
+            let settings = settings.set_db(0).set_skip_set_lib_name();
             let connected = self.connect(target, settings, true, deadline).await?;
             let mut connection = connected.map_err(|error| match Resp3Refusal::of(&error) {
                 Some(Resp3Refusal::Known) => Resp3Error::Refused(UNSUPPORTED),
@@ -157,11 +157,12 @@ impl Connector {
                 None => self.fault(error).into(),
             })?;
             if !self.endpoint.wants_pushes() {
+                select(&connection, db, deadline).await?;
                 return Ok(connection);
             }
             let enabling = self
                 .subscriber
-                .enable_pushes(&mut connection, publish, deadline);
+                .enable_pushes(&mut connection, db, publish, deadline);
             match enabling.await {
                 // Reconnect, this time without subscribing.
                 Ok(SubscribeOutcome::Dropped) => {}

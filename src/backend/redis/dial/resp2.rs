@@ -12,7 +12,7 @@ use redis::{ProtocolVersion, RedisConnectionInfo};
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::dial::auth::log_in;
+use crate::backend::redis::dial::auth::{log_in, select};
 use crate::backend::redis::dial::connector::{Connector, Target};
 use crate::backend::redis::dial::protocol::RETRY_AFTER;
 use crate::backend::redis::errors::class::is_protocol_mismatch;
@@ -97,13 +97,7 @@ impl Connector {
         let connection = connection.map_err(|error| self.fault(error))?;
         let wanted = target.dialler.info.redis_settings();
         log_in(&connection, wanted, &self.resp2.user_warning, deadline).await?;
-        if wanted.db() != 0 {
-            let mut select = redis::cmd("SELECT");
-            if let Err(fault) = connection.request(select.arg(wanted.db()), deadline).await {
-                connection.refuse_sentinel(deadline).await?;
-                return Err(fault);
-            }
-        }
+        select(&connection, wanted.db(), deadline).await?;
         connection.ping(deadline).await?;
         Ok(connection)
     }

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::push::{MissingPush, PushWarnings};
+use crate::backend::redis::dial::auth::select;
 use crate::backend::redis::dial::endpoint::Endpoint;
 use crate::backend::redis::errors::class::{is_hello_forbidden, is_out_of_memory, is_rejection};
 use crate::backend::redis::errors::failure::Failure;
@@ -86,21 +87,25 @@ impl Subscriber {
         self.warnings.warn(&self.server, missing, cause);
     }
 
-    /// Reads the server's `INFO` and enables notifications for key changes and grants, in a single
-    /// round trip if possible.
+    /// Selects the database, reads the server's `INFO` and enables notifications for key changes and
+    /// grants, in a single round trip if possible.
     ///
     /// If this returns [`SubscribeOutcome::Dropped`], the connection is unusable, and later
     /// connections will not subscribe.
     pub(super) async fn enable_pushes(
         &self,
         connection: &mut Connection,
+        db: i64,
         when: Publish,
         deadline: Instant,
     ) -> Result<SubscribeOutcome, Fault> {
+        let selecting = select(connection, db, deadline);
         let look = connection.look(deadline);
         let tracking = self.track(connection, deadline);
         let subscribing = self.subscribe(connection, when, deadline);
-        let (look, has_tracking, grants) = tokio::join!(biased; look, tracking, subscribing);
+        let (selected, look, has_tracking, grants) =
+            tokio::join!(biased; selecting, look, tracking, subscribing);
+        selected?;
         let grants = grants?;
         if grants.subscription == SubscribeOutcome::Dropped {
             self.drops_pushes.store(true, Ordering::Relaxed);
