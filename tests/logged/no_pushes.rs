@@ -7,6 +7,9 @@ use testkit::*;
 use tokio::time::sleep;
 
 use crate::common::logs;
+use crate::common::rules::{
+    KEY, is_before_redis_7, refused_for_missing_right, rule, set_acl_rule, url_of_ann,
+};
 use crate::common::waiters::*;
 
 /// Longer than the heartbeat interval of a waiter that expects pushes, but much shorter than the
@@ -300,4 +303,34 @@ async fn a_disconnect_during_hello_is_not_mistaken_for_missing_resp3() {
     let (guard, ()) = tokio::join!(lock.lock(), cut);
     guard.unwrap().unlock().await.unwrap();
     assert_eq!(logs::server_lines(&proxy.server(), "no pushes"), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_channel_that_is_redirected_in_a_failover_causes_no_warning() {
+    logs::capture();
+    let cluster = Cluster::start();
+    if is_before_redis_7(&cluster.nodes[0]) {
+        return report_skip("the server has no sharded channels");
+    }
+    for node in &cluster.nodes {
+        set_acl_rule(node, &rule("A server of a cluster"), "");
+    }
+    let urls = cluster.nodes.iter().map(url_of_ann);
+    let lock = Locker::cluster(urls).await.unwrap().mutex(KEY);
+    lock.run(async |_| ()).await.unwrap();
+
+    // The locker still has the old map when it reconnects to the old master.
+    let old = cluster.master_of(KEY);
+    cluster.failover(cluster.replicas_of(old)[0]).await;
+    cluster.settled().await;
+    for kind in ["normal", "pubsub"] {
+        cluster.nodes[old].command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
+    }
+    lock.run(async |_| ()).await.unwrap();
+    let was_denied = refused_for_missing_right(&cluster.nodes[old], "+subscribe");
+    assert!(was_denied, "the locker should have tried the fallback");
+    assert_eq!(
+        no_push_warnings(&format!("127.0.0.1:{}", cluster.nodes[old].port)),
+        0
+    );
 }

@@ -59,9 +59,9 @@ pub(super) enum SubscribeOutcome {
 struct GrantChannel {
     name: String,
     subscription: SubscribeOutcome,
-    /// Whether reconnecting later might give a better channel, because this channel's slot has
-    /// moved to another server, or because the server was out of memory.
-    is_provisional: bool,
+    /// Whether the channel's slot has moved to another server. A later connection gets another channel.
+    has_moved: bool,
+    is_out_of_memory: bool,
 }
 
 impl Subscriber {
@@ -129,7 +129,7 @@ impl Subscriber {
             }
         }
         connection.channel = grants.name;
-        connection.is_provisional = grants.is_provisional;
+        connection.is_provisional = grants.has_moved || grants.is_out_of_memory;
         if connection.replicas.is_required() {
             // If a proxy hangs up on `WAIT`, find that out while we can still fall back.
             connection.role_from_wait(deadline).await?;
@@ -173,7 +173,8 @@ impl Subscriber {
         let mut grants = GrantChannel {
             name: connection.channel.clone(),
             subscription: SubscribeOutcome::Refused,
-            is_provisional: false,
+            has_moved: false,
+            is_out_of_memory: false,
         };
         if self.drops_pushes.load(Ordering::Relaxed) {
             return Ok(grants);
@@ -198,7 +199,8 @@ impl Subscriber {
         let commands = ["SUBSCRIBE", "PUBLISH"];
         self.try_to_subscribe(commands, when, &mut grants, connection, deadline)
             .await?;
-        if grants.subscription == SubscribeOutcome::Refused {
+        // The guide's ACL rule for a cluster does not allow this fallback.
+        if grants.subscription == SubscribeOutcome::Refused && !grants.has_moved {
             let why = "the server refuses to subscribe or to publish";
             self.warn(MissingPush::Grants, why);
         }
@@ -280,11 +282,11 @@ impl Subscriber {
             // Redis 8.8 and later refuse this when out of memory. The server can still renew and
             // release locks, so keep the connection.
             Err(Failure::Fault(fault)) if is_out_of_memory(&fault) => {
-                grants.is_provisional = true;
+                grants.is_out_of_memory = true;
             }
             Err(Failure::Fault(fault)) if !is_rejection(&fault) => return Err(fault),
             Err(Failure::Redirected(..) | Failure::ClusterUnavailable(_)) => {
-                grants.is_provisional = true;
+                grants.has_moved = true;
                 self.endpoint.on_moved_tag();
             }
             Err(_) => {}
