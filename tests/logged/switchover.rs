@@ -77,7 +77,7 @@ async fn assert_no_second_holder(
     assert!(moved.elapsed() >= GRACE);
     let events = grace_events(&rivals_address);
     assert_eq!(events.len(), 1, "{events:?}");
-    assert!(!events[0].contains("started"), "{events:?}");
+    assert!(events[0].contains("it has replaced a master"), "{events:?}");
 }
 
 async fn keep_locking(_: &Proxy, locker: Locker, master: &Server) -> Locker {
@@ -148,4 +148,30 @@ async fn neither_a_replicas_restart_nor_a_failover_after_a_confirmed_write_pause
     address.cut();
     follow(&locker, new).await;
     assert_eq!(grace_events(&address), [""; 0]);
+}
+
+#[tokio::test]
+async fn without_info_a_new_master_is_only_a_suspicion() {
+    let mut set = start();
+    let address = Proxy::in_front_of(set.servers[0].port);
+    address.answer("INFO", "NOPERM this user has no permissions to run 'info'");
+    let locker = connect(Locker::builder(), &address).await;
+    // A busy machine can make the first probe miss the replica.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    lock_once(&locker).await;
+    set.servers[1].kill();
+    lock_once(&locker).await;
+
+    // The same master is unreachable for a moment.
+    address.refuse();
+    let lock = locker.mutex("k").outage_limit(Duration::from_millis(300));
+    lock.lock().await.unwrap_err();
+    address.pass();
+    lock_once(&locker).await;
+    let events = grace_events(&address);
+    let is_suspicion = |event: &String| event.contains("it may have replaced a master");
+    assert!(
+        matches!(&events[..], [it] if is_suspicion(it)),
+        "{events:?}"
+    );
 }

@@ -165,6 +165,9 @@ impl Address {
         };
         let has_unreplicated_leases = self.last_unreplicated.is_some_and(|it| now < it + YOUNG);
         let (cause, grace) = match info.uptime {
+            _ if has_unreplicated_leases && info.run_id.is_none() => {
+                (GraceCause::SuspectedSwitchover, RENEWAL_GRACE)
+            }
             _ if has_unreplicated_leases => (GraceCause::Switchover, RENEWAL_GRACE),
             Some(uptime) => (GraceCause::Start, grace.min(remaining_grace(young, uptime))),
             None if had_outage || info.is_loading || last.is_some() => {
