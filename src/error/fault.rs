@@ -181,6 +181,12 @@ impl Fault {
         self.cause.is::<TooFewReplicas>()
     }
 
+    /// Returns `true` if no replica confirmed the request, and the witness has not vouched for its server.
+    pub(crate) fn lacks_witness(&self) -> bool {
+        let cause = self.cause.downcast_ref();
+        matches!(cause, Some(TooFewReplicas::NoWitness(_)))
+    }
+
     /// Converts the fault into a public error. `key` is the lock's key, if the call involved one.
     pub(crate) fn into_error(self, key: Option<&Arc<str>>) -> Error {
         let key = key.cloned();

@@ -5,9 +5,10 @@
 //! When a request times out while a renewal is due, the watchdog therefore also sends a *patient
 //! renewal*, and waits much longer for its reply.
 //!
-//! Only a timeout starts a claim's first patient renewal. After that, and until an ordinary renewal
-//! succeeds, other errors can start the next one too. This is because the timeouts cause a
-//! reconnect, and a retry fails without timing out if the store refuses the new connection.
+//! Only a timeout, or a witness that has not vouched in time, starts a claim's first patient renewal.
+//! After that, and until an ordinary renewal succeeds, other errors can start the next one too. This
+//! is because the timeouts cause a reconnect, and a retry fails without timing out if the store
+//! refuses the new connection.
 //!
 //! # Invariants
 //!

@@ -4,6 +4,7 @@
 //! they are quick and do not need a prompt machine.
 
 mod connections;
+mod late_witness;
 mod old_masters;
 mod slow_sentinels;
 mod survival;
