@@ -30,23 +30,15 @@ pub(crate) enum GraceCause {
     Start,
     Suspicion,
     Switchover,
-    SuspectedSwitchover,
 }
 
 impl GraceCause {
-    pub(crate) fn is_switchover(self) -> bool {
-        matches!(self, Self::Switchover | Self::SuspectedSwitchover)
-    }
-
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Start => "it has just started",
             Self::Suspicion => "it may have restarted, since it hides its uptime",
-            Self::Switchover => "it has replaced a master whose latest locks no replica confirmed",
-            Self::SuspectedSwitchover => {
-                "it may have replaced a master whose latest locks no replica confirmed, since it \
-                 hides its run_id"
-            }
+            // Without a `run_id`, a failure to connect is enough to suspect this.
+            Self::Switchover => "it may have replaced a master whose locks no replica confirmed",
         }
     }
 }

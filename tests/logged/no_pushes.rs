@@ -308,29 +308,24 @@ async fn a_disconnect_during_hello_is_not_mistaken_for_missing_resp3() {
 #[tokio::test]
 async fn a_channel_that_is_redirected_in_a_failover_causes_no_warning() {
     logs::capture();
-    let cluster = Cluster::start();
+    let cluster = Cluster::three_masters();
     if is_before_redis_7(&cluster.nodes[0]) {
         return report_skip("the server has no sharded channels");
     }
     for node in &cluster.nodes {
         set_acl_rule(node, &rule("A server of a cluster"), "");
     }
-    let urls = cluster.nodes.iter().map(url_of_ann);
-    let lock = Locker::cluster(urls).await.unwrap().mutex(KEY);
-    lock.run(async |_| ()).await.unwrap();
-
-    // The locker still has the old map when it reconnects to the old master.
     let old = cluster.master_of(KEY);
-    cluster.failover(cluster.replicas_of(old)[0]).await;
-    cluster.settled().await;
-    for kind in ["normal", "pubsub"] {
-        cluster.nodes[old].command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
-    }
-    lock.run(async |_| ()).await.unwrap();
+    let link = Proxy::in_front_of(cluster.nodes[old].port);
+    let (from, to) = (cluster.nodes[old].port, link.port());
+    let map = move |host: &str, port| (host.to_owned(), if port == from { to } else { port });
+    // The slot moves between reading the map and subscribing, as it can in a failover.
+    link.answer("SPUBLISH", &format!("MOVED 0 127.0.0.1:{from}"));
+    let seed = url_of_ann(&cluster.nodes[(old + 1) % 3]);
+    let locker = Locker::builder().address_map(map).cluster([seed]).await;
+    locker.unwrap().mutex(KEY).run(async |_| ()).await.unwrap();
+
     let was_denied = refused_for_missing_right(&cluster.nodes[old], "+subscribe");
     assert!(was_denied, "the locker should have tried the fallback");
-    assert_eq!(
-        no_push_warnings(&format!("127.0.0.1:{}", cluster.nodes[old].port)),
-        0
-    );
+    assert_eq!(no_push_warnings(&format!("127.0.0.1:{from}")), 0);
 }

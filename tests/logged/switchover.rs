@@ -77,7 +77,7 @@ async fn assert_no_second_holder(
     assert!(moved.elapsed() >= GRACE);
     let events = grace_events(&rivals_address);
     assert_eq!(events.len(), 1, "{events:?}");
-    assert!(events[0].contains("it has replaced a master"), "{events:?}");
+    assert!(events[0].contains("replaced a master"), "{events:?}");
 }
 
 async fn keep_locking(_: &Proxy, locker: Locker, master: &Server) -> Locker {

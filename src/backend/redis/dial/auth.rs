@@ -1,4 +1,4 @@
-//! Logs in and selects the database. With RESP3, redis-rs logs in as part of `HELLO`.
+//! Authenticates with `AUTH` over RESP2. With RESP3, redis-rs authenticates as part of `HELLO`.
 
 use std::sync::Arc;
 
@@ -46,23 +46,6 @@ pub(super) async fn log_in(
     }
     if warning.allows(()) {
         report_no_users(Arc::clone(connection.server()));
-    }
-    Ok(())
-}
-
-/// Selects the database, unless it is the default one.
-pub(super) async fn select(
-    connection: &Connection,
-    db: i64,
-    deadline: Instant,
-) -> Result<(), Fault> {
-    if db != 0
-        && let Err(fault) = connection
-            .request(redis::cmd("SELECT").arg(db), deadline)
-            .await
-    {
-        connection.refuse_sentinel(deadline).await?;
-        return Err(fault);
     }
     Ok(())
 }

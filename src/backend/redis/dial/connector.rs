@@ -38,7 +38,6 @@ use crate::backend::redis::dial::endpoint::{self, Endpoint};
 use crate::backend::redis::dial::extra_attempts;
 use crate::backend::redis::dial::lookups::Lookups;
 use crate::backend::redis::dial::protocol::Protocols;
-use crate::backend::redis::dial::resp2::Resp2;
 use crate::backend::redis::dial::scheme;
 use crate::backend::redis::dial::settings::{ConnectOptions, await_provider};
 use crate::backend::redis::dial::stream::Dialler;
@@ -85,7 +84,6 @@ pub(crate) struct Connector {
     /// is `None` until the first successful connection.
     hang_threshold: Mutex<Option<Duration>>,
     pub(super) protocols: Protocols,
-    pub(super) resp2: Resp2,
     pub(super) subscriber: Subscriber,
     /// Whether the error that `fault` last converted in this outage was an answer in another protocol.
     /// A call often runs out of time during the next attempt, and its error should still name that cause.
@@ -140,7 +138,6 @@ impl Connector {
             options,
             hang_threshold: Mutex::default(),
             protocols: Protocols::default(),
-            resp2: Resp2::default(),
             last_master: LastMaster::default(),
             had_foreign_answer: AtomicBool::new(false),
             login_refusals: Arc::new(login_refusals),
@@ -361,8 +358,8 @@ impl Connector {
         match timeout_at(deadline, connecting).await {
             Ok(dialled) => Ok(dialled.map(|dialled| {
                 let channel = self.subscriber.choose_channel();
-                let marks = restarts::marks_at(&target.server);
-                let looks = Looks::new(Arc::clone(&self.inspector), marks, will_look);
+                let last_mark = restarts::last_mark(&target.server);
+                let looks = Looks::new(Arc::clone(&self.inspector), last_mark, will_look);
                 Connection::new(dialled, health, channel, speaks_resp3, replicas, looks)
             })),
             Err(_) => Err(self.timeout_fault(&target.server)),

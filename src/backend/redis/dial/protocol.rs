@@ -22,12 +22,13 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::push::MissingPush;
-use crate::backend::redis::dial::auth::{say_hello, select};
+use crate::backend::redis::dial::auth::say_hello;
 use crate::backend::redis::dial::connector::{Connector, Target};
 use crate::backend::redis::dial::subscribe::{Publish, SubscribeOutcome};
 use crate::backend::redis::errors::class::{Resp3Refusal, is_protocol_mismatch};
 use crate::backend::redis::errors::server_error::ServerError;
 use crate::error::Fault;
+use crate::telemetry::throttle::Throttle;
 
 /// How long to wait before trying again what a server has refused, in case it has been upgraded.
 pub(super) const RETRY_AFTER: Duration = Duration::from_hours(1);
@@ -40,6 +41,13 @@ pub(super) struct Protocols {
     has_completed_setup: AtomicBool,
     /// Until this time, the server is assumed not to support RESP3.
     resp2_until: Mutex<Option<Instant>>,
+    /// Whether any connection has stayed open during its first look.
+    pub(super) has_survived_look: AtomicBool,
+    /// Until this time, the server is assumed to close a connection that looks.
+    pub(super) hangs_up_until: Mutex<Option<Instant>>,
+    /// Throttles the warning that the server does not support user names.
+    pub(super) user_warning: Throttle,
+    pub(super) unprotected_warning: Throttle,
 }
 
 /// The reason a RESP3 connection could not be opened.
@@ -107,7 +115,7 @@ impl Connector {
             Ok(connection) => {
                 known.has_accepted_hello.store(true, Ordering::Relaxed);
                 known.has_completed_setup.store(true, Ordering::Relaxed);
-                self.resp2.on_look_survived();
+                known.has_survived_look.store(true, Ordering::Relaxed);
                 Ok(connection)
             }
             Err(Refused(why)) => {
@@ -157,7 +165,6 @@ impl Connector {
                 None => self.fault(error).into(),
             })?;
             if !self.endpoint.wants_pushes() {
-                select(&connection, db, deadline).await?;
                 return Ok(connection);
             }
             let enabling = self

@@ -6,51 +6,18 @@
 //! only sends `PING` and what the URL requires.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use parking_lot::Mutex;
 use redis::{ProtocolVersion, RedisConnectionInfo};
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::dial::auth::{log_in, select};
+use crate::backend::redis::dial::auth::log_in;
 use crate::backend::redis::dial::connector::{Connector, Target};
 use crate::backend::redis::dial::protocol::RETRY_AFTER;
 use crate::backend::redis::errors::class::is_protocol_mismatch;
 use crate::error::Fault;
 use crate::telemetry::events::event;
-use crate::telemetry::throttle::Throttle;
-
-const HANG_UPS_FOR_PROOF: u32 = 2;
-
-/// What a connector knows about RESP2 at its address.
-#[derive(Default)]
-pub(super) struct Resp2 {
-    tolerance: Mutex<Tolerance>,
-    /// Throttles the warning that the server does not support user names.
-    user_warning: Throttle,
-    unprotected_warning: Throttle,
-}
-
-/// Whether the server keeps a connection open during a look, even if it refuses the commands.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Tolerance {
-    #[default]
-    Unknown,
-    HangsUp {
-        until: Instant,
-    },
-    Survives,
-}
-
-impl Resp2 {
-    pub(super) fn on_look_survived(&self) {
-        *self.tolerance.lock() = Tolerance::Survives;
-    }
-
-    fn hangs_up(&self) -> bool {
-        matches!(*self.tolerance.lock(), Tolerance::HangsUp { until } if Instant::now() < until)
-    }
-}
 
 impl Connector {
     pub(super) async fn open_resp2(
@@ -58,22 +25,22 @@ impl Connector {
         target: &Target,
         deadline: Instant,
     ) -> Result<Connection, Fault> {
-        let (known, mut hang_ups) = (&self.resp2, 0);
+        let (known, mut hang_ups) = (&self.protocols, 0);
+        let has_survived = || known.has_survived_look.load(Ordering::Relaxed);
         let needs_look = self.options.has_default_wait() && self.endpoint.wants_pushes();
-        while needs_look && !known.hangs_up() {
+        while needs_look && (has_survived() || *known.hangs_up_until.lock() < Some(Instant::now()))
+        {
             let connection = self.dial_resp2(target, true, deadline).await?;
-            let Err(fault) = first_look(&connection, deadline).await else {
-                known.on_look_survived();
-                return Ok(connection);
-            };
-            let mut tolerance = known.tolerance.lock();
-            if !is_protocol_mismatch(&fault) || *tolerance == Tolerance::Survives {
-                return Err(fault);
+            match first_look(&connection, deadline).await {
+                Err(fault) if is_protocol_mismatch(&fault) && !has_survived() => hang_ups += 1,
+                Err(fault) => return Err(fault),
+                Ok(()) => {
+                    known.has_survived_look.store(true, Ordering::Relaxed);
+                    return Ok(connection);
+                }
             }
-            hang_ups += 1;
-            if hang_ups == HANG_UPS_FOR_PROOF {
-                let until = Instant::now() + RETRY_AFTER;
-                *tolerance = Tolerance::HangsUp { until };
+            if hang_ups == 2 {
+                *known.hangs_up_until.lock() = Some(Instant::now() + RETRY_AFTER);
             }
         }
         let connection = self.dial_resp2(target, false, deadline).await?;
@@ -96,8 +63,8 @@ impl Connector {
         let connection = self.connect(target, settings, will_look, deadline).await?;
         let connection = connection.map_err(|error| self.fault(error))?;
         let wanted = target.dialler.info.redis_settings();
-        log_in(&connection, wanted, &self.resp2.user_warning, deadline).await?;
-        select(&connection, wanted.db(), deadline).await?;
+        log_in(&connection, wanted, &self.protocols.user_warning, deadline).await?;
+        connection.select(wanted.db(), deadline).await?;
         connection.ping(deadline).await?;
         Ok(connection)
     }
@@ -106,9 +73,8 @@ impl Connector {
 /// Looks at the server, and tries `WAIT` even without a replica. If that only closed the connection once a
 /// replica appears, it would be an outage without an end.
 async fn first_look(connection: &Connection, deadline: Instant) -> Result<(), Fault> {
-    let (look, role) =
-        tokio::join!(biased; connection.look(deadline), connection.role_from_wait(deadline));
-    let look = role.and(look)?;
+    let wait = connection.role_from_wait(deadline);
+    let (look, _) = tokio::try_join!(connection.look(deadline), wait)?;
     // A look tolerates the failure of some of its requests.
     if let Some(fault) = connection.health.broken_by() {
         return Err(fault.clone());

@@ -12,7 +12,6 @@ use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::push::{MissingPush, PushWarnings};
-use crate::backend::redis::dial::auth::select;
 use crate::backend::redis::dial::endpoint::Endpoint;
 use crate::backend::redis::errors::class::{is_hello_forbidden, is_out_of_memory, is_rejection};
 use crate::backend::redis::errors::failure::Failure;
@@ -59,9 +58,9 @@ pub(super) enum SubscribeOutcome {
 struct GrantChannel {
     name: String,
     subscription: SubscribeOutcome,
-    /// Whether the channel's slot has moved to another server. A later connection gets another channel.
-    has_moved: bool,
-    is_out_of_memory: bool,
+    /// Whether reconnecting later might give a better channel, because this channel's slot has
+    /// moved to another server, or because the server was out of memory.
+    is_provisional: bool,
 }
 
 impl Subscriber {
@@ -99,7 +98,7 @@ impl Subscriber {
         when: Publish,
         deadline: Instant,
     ) -> Result<SubscribeOutcome, Fault> {
-        let selecting = select(connection, db, deadline);
+        let selecting = connection.select(db, deadline);
         let look = connection.look(deadline);
         let tracking = self.track(connection, deadline);
         let subscribing = self.subscribe(connection, when, deadline);
@@ -129,7 +128,7 @@ impl Subscriber {
             }
         }
         connection.channel = grants.name;
-        connection.is_provisional = grants.has_moved || grants.is_out_of_memory;
+        connection.is_provisional = grants.is_provisional;
         if connection.replicas.is_required() {
             // If a proxy hangs up on `WAIT`, find that out while we can still fall back.
             connection.role_from_wait(deadline).await?;
@@ -173,8 +172,7 @@ impl Subscriber {
         let mut grants = GrantChannel {
             name: connection.channel.clone(),
             subscription: SubscribeOutcome::Refused,
-            has_moved: false,
-            is_out_of_memory: false,
+            is_provisional: false,
         };
         if self.drops_pushes.load(Ordering::Relaxed) {
             return Ok(grants);
@@ -199,8 +197,8 @@ impl Subscriber {
         let commands = ["SUBSCRIBE", "PUBLISH"];
         self.try_to_subscribe(commands, when, &mut grants, connection, deadline)
             .await?;
-        // The guide's ACL rule for a cluster does not allow this fallback.
-        if grants.subscription == SubscribeOutcome::Refused && !grants.has_moved {
+        // A provisional refusal passes, and the guide's ACL rule for a cluster never allows the fallback.
+        if grants.subscription == SubscribeOutcome::Refused && !grants.is_provisional {
             let why = "the server refuses to subscribe or to publish";
             self.warn(MissingPush::Grants, why);
         }
@@ -282,11 +280,11 @@ impl Subscriber {
             // Redis 8.8 and later refuse this when out of memory. The server can still renew and
             // release locks, so keep the connection.
             Err(Failure::Fault(fault)) if is_out_of_memory(&fault) => {
-                grants.is_out_of_memory = true;
+                grants.is_provisional = true;
             }
             Err(Failure::Fault(fault)) if !is_rejection(&fault) => return Err(fault),
             Err(Failure::Redirected(..) | Failure::ClusterUnavailable(_)) => {
-                grants.has_moved = true;
+                grants.is_provisional = true;
                 self.endpoint.on_moved_tag();
             }
             Err(_) => {}

@@ -18,13 +18,15 @@
 use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 // Use the system clock, because tests can pause tokio's.
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use uuid::Uuid;
 
 use crate::backend::redis::connection::facts::info::ServerInfo;
-use crate::backend::redis::connection::facts::start_hint::{Marks, StartHint};
+use crate::backend::redis::connection::facts::start_hint::StartHint;
 use crate::backend::redis::restarts::period::{remaining_grace, report_grace};
 use crate::backend::{GraceCause, InGrace};
 use crate::util::fork::PerProcess;
@@ -50,8 +52,12 @@ const MAX_ADDRESSES: usize = 1024;
 /// that do not wait add what they see.
 static STARTS: PerProcess<Mutex<Starts>> = PerProcess::new(Mutex::default);
 
-pub(crate) fn marks_at(server: &str) -> Arc<Marks> {
-    Arc::clone(&STARTS.get().lock().address(server).marks)
+/// Returns the number of the last [mark](StartHint::Mark) at the address.
+pub(crate) fn last_mark(server: &str) -> Arc<AtomicU64> {
+    // Unlike `fastrand`, this differs between the children of a fork.
+    let random = || Arc::new(AtomicU64::new(Uuid::new_v4().as_u64_pair().0 / 2));
+    let mut starts = STARTS.get().lock();
+    Arc::clone(starts.address(server).last_mark.get_or_insert_with(random))
 }
 
 /// Records that a connection to the server could not be opened.
@@ -97,7 +103,7 @@ struct Starts(BTreeMap<Box<str>, Address>);
 #[derive(Default)]
 struct Address {
     last: Option<Start>,
-    marks: Arc<Marks>,
+    last_mark: Option<Arc<AtomicU64>>,
     /// When an attempt to connect last failed, unless one has succeeded since.
     last_outage: Option<Instant>,
     /// When a write last went without a replica, unless one has confirmed a write since.
@@ -165,9 +171,6 @@ impl Address {
         };
         let has_unreplicated_leases = self.last_unreplicated.is_some_and(|it| now < it + YOUNG);
         let (cause, grace) = match info.uptime {
-            _ if has_unreplicated_leases && info.run_id.is_none() => {
-                (GraceCause::SuspectedSwitchover, RENEWAL_GRACE)
-            }
             _ if has_unreplicated_leases => (GraceCause::Switchover, RENEWAL_GRACE),
             Some(uptime) => (GraceCause::Start, grace.min(remaining_grace(young, uptime))),
             None if had_outage || info.is_loading || last.is_some() => {

@@ -6,7 +6,7 @@
 //! The common ACL rule `-@dangerous` forbids `INFO`. We then find out what we can with other commands.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -17,7 +17,6 @@ use tokio::time::Instant;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::facts::info::{MAX_INFO_AGE, ServerInfo, threads_defer};
 use crate::backend::redis::connection::facts::risks::RiskWarnings;
-use crate::backend::redis::connection::facts::start_hint::Marks;
 use crate::backend::redis::connection::replicas::state::LookNeed;
 use crate::backend::redis::errors::class::{
     is_forbidden, is_loading, is_login_refused, is_rejection,
@@ -71,7 +70,8 @@ type Outcome = Arc<SetOnce<Result<(), Fault>>>;
 /// The looks of one connection.
 pub(crate) struct Looks {
     inspector: Arc<Inspector>,
-    pub(super) marks: Arc<Marks>,
+    /// The last [mark](super::start_hint) that this process has left at the address.
+    pub(super) last_mark: Arc<AtomicU64>,
     /// The newest answer, and when it arrived. There is no time if the connection does not look.
     newest: Mutex<(Arc<ServerInfo>, Option<Instant>)>,
     /// The outcome of the look that is in flight, or of the last one.
@@ -79,7 +79,11 @@ pub(crate) struct Looks {
 }
 
 impl Looks {
-    pub(crate) fn new(inspector: Arc<Inspector>, marks: Arc<Marks>, will_look: bool) -> Self {
+    pub(crate) fn new(
+        inspector: Arc<Inspector>,
+        last_mark: Arc<AtomicU64>,
+        will_look: bool,
+    ) -> Self {
         let unknown = ServerInfo {
             // The first look may probe for a replica before it has found this out.
             defers_acknowledgements: will_look,
@@ -87,7 +91,7 @@ impl Looks {
         };
         Self {
             inspector,
-            marks,
+            last_mark,
             newest: Mutex::new((Arc::new(unknown), None)),
             outcome: Mutex::default(),
         }

@@ -6,11 +6,9 @@
 //!
 //! Both are only hints. `SCRIPT FLUSH` changes them too, and so does the eviction of a mark.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
-use futures_util::future::OptionFuture;
 use tokio::time::Instant;
-use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::errors::failure::Failure;
@@ -20,28 +18,8 @@ use crate::backend::redis::errors::failure::Failure;
 pub(crate) enum StartHint {
     /// The address of the Lua interpreter.
     Interpreter(String),
-    /// The text of a script in the server's cache.
-    Mark(String),
-}
-
-/// The marks that this process leaves at one address.
-pub(crate) struct Marks {
-    id: Uuid,
-    /// The number of the last one, or 0 before the first.
-    last: AtomicU64,
-}
-
-impl Marks {
-    fn script(&self, number: u64) -> String {
-        format!("return 1 -- redlease {} {number}", self.id)
-    }
-}
-
-impl Default for Marks {
-    fn default() -> Self {
-        let (id, last) = (Uuid::new_v4(), AtomicU64::new(0));
-        Self { id, last }
-    }
+    /// The number of a mark. Each process counts them for each address, from a random start.
+    Mark(u64),
 }
 
 /// Returns `true` if an identifier has neither an address nor an ID in it, as in `table: <opaque>`.
@@ -55,22 +33,19 @@ impl Connection {
     /// If the last mark is missing, this leaves the next one. Connections that find it missing at the same
     /// time agree on the next, so each start of the server only gets one.
     pub(crate) async fn start_hint(&self, deadline: Instant) -> Option<StartHint> {
-        let marks = &self.looks.marks;
-        let last = marks.last.load(Ordering::Relaxed);
-        let mark = marks.script(last);
-        let is_marked = OptionFuture::from((last > 0).then(|| self.has_mark(&mark, deadline)));
-        let (address, is_marked) = tokio::join!(self.interpreter(deadline), is_marked);
-        if !is_blank(address.as_ref()?) {
-            return address.map(StartHint::Interpreter);
+        let last = self.looks.last_mark.load(Ordering::Relaxed);
+        let (interpreter, has_mark) = (self.interpreter(deadline), self.has_mark(last, deadline));
+        match tokio::join!(interpreter, has_mark) {
+            (Some(address), _) if !is_blank(&address) => Some(StartHint::Interpreter(address)),
+            (Some(_), Some(true)) => Some(StartHint::Mark(last)),
+            (Some(_), Some(false)) => {
+                let leave = redis::cmd("EVAL").arg(mark(last + 1)).arg(0).take();
+                self.request(&leave, deadline).await.ok()?;
+                self.looks.last_mark.fetch_max(last + 1, Ordering::Relaxed);
+                Some(StartHint::Mark(last + 1))
+            }
+            _ => None,
         }
-        if is_marked.unwrap_or(Some(false))? {
-            return Some(StartHint::Mark(mark));
-        }
-        let next = marks.script(last + 1);
-        let leave = redis::cmd("EVAL").arg(&next).arg(0).take();
-        self.request(&leave, deadline).await.ok()?;
-        marks.last.fetch_max(last + 1, Ordering::Relaxed);
-        Some(StartHint::Mark(next))
     }
 
     /// Asks whether the server has the `hint` of another connection. This leaves no mark, or an old master
@@ -78,7 +53,7 @@ impl Connection {
     pub(crate) async fn has_hint(&self, hint: &StartHint, deadline: Instant) -> Option<bool> {
         match hint {
             StartHint::Interpreter(address) => Some(self.interpreter(deadline).await? == *address),
-            StartHint::Mark(mark) => self.has_mark(mark, deadline).await,
+            StartHint::Mark(number) => self.has_mark(*number, deadline).await,
         }
     }
 
@@ -88,13 +63,18 @@ impl Connection {
         redis::from_redis_value(reply.await.ok()?).ok()
     }
 
-    async fn has_mark(&self, mark: &str, deadline: Instant) -> Option<bool> {
+    async fn has_mark(&self, number: u64, deadline: Instant) -> Option<bool> {
         let mut find = redis::cmd("EVALSHA");
-        find.arg(redis::Script::new(mark).get_hash()).arg(0);
+        find.arg(redis::Script::new(&mark(number)).get_hash())
+            .arg(0);
         match self.send(&find, deadline).await {
             Ok(_) => Some(true),
             Err(Failure::NoScript(_)) => Some(false),
             Err(_) => None,
         }
     }
+}
+
+fn mark(number: u64) -> String {
+    format!("return 1 -- redlease {number}")
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use redis::Value;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{Instant as Deadline, sleep};
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::facts::info::{Replicas, Role, ServerInfo};
@@ -329,7 +329,7 @@ impl Automatic {
     pub(super) async fn probe(
         &self,
         connection: &Connection,
-        deadline: tokio::time::Instant,
+        deadline: Deadline,
     ) -> Result<Replicas, Fault> {
         if self.confirming().is_some() {
             return Ok(Replicas::Probed { has_answered: true });
@@ -351,29 +351,30 @@ impl Automatic {
         Ok(Replicas::Probed { has_answered })
     }
 
-    pub(super) async fn role_from_wait(
-        &self,
-        connection: &Connection,
-        deadline: tokio::time::Instant,
-    ) -> Result<Option<Role>, Fault> {
-        let wait = redis::cmd("WAIT").arg(0).arg(1).take();
-        match connection.request(&wait, deadline).await {
-            Ok(_) => {
-                self.masters.wait_answered.set();
-                Ok(Some(Role::Master))
-            }
-            Err(fault) if is_wait_on_a_replica(&fault) => Ok(Some(Role::Replica)),
-            Err(fault) if fault.is_error_reply() => Ok(None),
-            Err(fault) => Err(fault),
-        }
-    }
-
     /// Reports that a sharding proxy keeps us from waiting for the replica that the connection has seen.
     pub(super) fn report_sharded(&self, connection: &Connection) {
         if (self.master.get()).is_some_and(|master| master.state.lock().expects_replica()) {
             let why = "a proxy spreads the keys over several servers";
             self.masters.reports.cannot_wait(connection, why);
         }
+    }
+}
+
+impl Connection {
+    /// Sends a `WAIT` that returns immediately, if the connection waits for replicas by default. Only a
+    /// master accepts it. Fails if a proxy hangs up on it.
+    pub(crate) async fn role_from_wait(&self, deadline: Deadline) -> Result<Option<Role>, Fault> {
+        let Some(automatic) = self.replicas.automatic() else {
+            return Ok(None);
+        };
+        let wait = redis::cmd("WAIT").arg(0).arg(1).take();
+        match self.request(&wait, deadline).await {
+            Ok(_) => automatic.masters.wait_answered.set(),
+            Err(fault) if is_wait_on_a_replica(&fault) => return Ok(Some(Role::Replica)),
+            Err(fault) if fault.is_error_reply() => return Ok(None),
+            Err(fault) => return Err(fault),
+        }
+        Ok(Some(Role::Master))
     }
 }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::info::{Replicas, Role, ServerInfo};
+use crate::backend::redis::connection::facts::info::{Replicas, ServerInfo};
 use crate::backend::redis::connection::replicas::automatic::{Automatic, Masters};
 use crate::backend::redis::connection::replicas::forecast::Forecast;
 use crate::backend::redis::connection::replicas::state::LookNeed;
@@ -196,15 +196,6 @@ impl Connection {
         match self.replicas.automatic() {
             Some(automatic) => automatic.probe(self, deadline).await,
             None => Ok(Replicas::None),
-        }
-    }
-
-    /// Sends a `WAIT` that returns immediately, if the connection waits for replicas by default. Only a
-    /// master accepts it. Fails if a proxy hangs up on it.
-    pub(crate) async fn role_from_wait(&self, deadline: Instant) -> Result<Option<Role>, Fault> {
-        match self.replicas.automatic() {
-            Some(automatic) => automatic.role_from_wait(self, deadline).await,
-            None => Ok(None),
         }
     }
 

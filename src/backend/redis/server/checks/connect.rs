@@ -25,11 +25,11 @@ impl Server {
         let (permissions, slots, identifiers) = tokio::join!(
             self.check_permissions(&connection, &unused_key, deadline),
             self.check_slots(&connection, deadline),
-            self.compare_identifiers(&connection, deadline),
+            self.identify_shards(&connection, deadline),
         );
         slots?;
         permissions?;
-        self.check_shards(&connection, identifiers?, deadline)
+        self.check_shards(&connection, &identifiers?, deadline)
             .await?;
         if self.layout().is_proxied() {
             connection.report_sharded();

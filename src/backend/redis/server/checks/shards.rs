@@ -35,52 +35,39 @@ use crate::types::key::Key;
 /// the same one is 1 in 2^31.
 const VISITS: u8 = 32;
 
-/// What the servers' identifiers suggest.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Identifiers {
-    /// They are all the same, or no script could run, for example because the user cannot access its key.
-    Equal,
-    Different,
-    /// They would be the same on any server.
-    Blank,
-}
-
 impl Server {
-    /// Compares the servers that scripts run on, without writing.
-    pub(super) async fn compare_identifiers(
+    /// Returns the identifiers of the servers that scripts run on, without writing. They are all `Nil` if
+    /// none of the scripts can run, for example because the user cannot access their keys.
+    pub(super) async fn identify_shards(
         &self,
         connection: &Connection,
         deadline: Instant,
-    ) -> Result<Identifiers, Fault> {
+    ) -> Result<Vec<Value>, Fault> {
         if let Router::Cluster(_) = self.router {
-            return Ok(Identifiers::Equal);
+            return Ok(vec![Value::Nil]);
         }
         let code = self.scripts.get(Script::Identity);
         let identify = || code.eval(&[&self.unused_key()], &[], "");
-        let all = visit(connection, identify, deadline).await?;
-        Ok(match redis::from_redis_value_ref::<String>(&all[0]) {
-            _ if all.iter().any(|one| *one != all[0]) => Identifiers::Different,
-            Ok(text) if is_blank(&text) => Identifiers::Blank,
-            _ => Identifiers::Equal,
-        })
+        visit(connection, identify, deadline).await
     }
 
     /// Determines whether the keys are sharded, and how.
     pub(super) async fn check_shards(
         &self,
         connection: &Connection,
-        identifiers: Identifiers,
+        identifiers: &[Value],
         deadline: Instant,
     ) -> Result<(), Fault> {
-        if identifiers == Identifiers::Equal {
+        let are_equal = identifiers.iter().all(|one| *one == identifiers[0]);
+        let first = redis::from_redis_value_ref::<String>(&identifiers[0]);
+        if are_equal && !first.is_ok_and(|first| is_blank(&first)) {
             return Ok(());
         }
         let any_key = || self.unused_key();
-        match self.most_visits(connection, any_key, deadline).await? {
-            VISITS => return Ok(()),
-            // The server refuses writes, as a replica or a full server does, and nothing suggests shards.
-            0 if identifiers == Identifiers::Blank => return Ok(()),
-            _ => {}
+        let visits = self.most_visits(connection, any_key, deadline).await?;
+        // A replica or a full server refuses the writes, which is no sign of shards.
+        if visits == VISITS || (visits == 0 && are_equal) {
+            return Ok(());
         }
         if self.layout().has_slots() {
             self.options.layout.raise_to(Layout::SpreadSlots);
