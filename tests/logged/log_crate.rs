@@ -90,10 +90,11 @@ async fn child() {
 
 /// Counts the requests for the holder of `key`. No other script reads the whole queue.
 fn holder_lookups(server: &Server, key: &str) -> usize {
-    type Entry = (Value, Value, Value, Vec<String>, Value, Value);
-    let commands: Vec<Entry> = server.command(&["SLOWLOG", "GET", "100000"]);
+    // The number of fields in an entry depends on the version.
+    let entries: Vec<Vec<Value>> = server.command(&["SLOWLOG", "GET", "100000"]);
+    let words = |entry: &Vec<Value>| redis::from_redis_value_ref::<Vec<String>>(&entry[3]).unwrap();
     let lookup = ["ZRANGE", &format!("{{{key}}}:lock-queue"), "0", "-1"];
-    commands.iter().filter(|entry| entry.3 == lookup).count()
+    entries.iter().filter(|it| words(it) == lookup).count()
 }
 
 #[test]

@@ -133,8 +133,10 @@ async fn a_sentinel_certificate_for_another_name_is_refused() {
     let Some(launch) = Launch::with_tls(Tls::new(&authority, identity)) else {
         return;
     };
-    let set = sentinels(launch);
-    let urls = urls(&set);
+    // It monitors nothing, because Redis 8.12 would not trust a master with this certificate either.
+    let sentinel = launch.configuration("").and(&["--sentinel"]);
+    let sentinel = sentinel.start().unwrap();
+    let urls = [sentinel.tls_url()];
     let connect = async || trusting(&authority).sentinel(&urls, master()).await;
     assert_refused(connect, "not valid for name").await;
 }
