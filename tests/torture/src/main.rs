@@ -234,6 +234,7 @@ mod tests {
             protection: Protection {
                 replicas: Some(2),
                 restart_grace: true,
+                resp2: true,
             },
             short_timeout: true,
             crowd: true,

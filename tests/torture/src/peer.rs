@@ -36,7 +36,7 @@ pub fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     let runtime = tokio::runtime::Runtime::new()?;
     runtime.block_on(async {
         let builder = || Locker::builder().owner("peer");
-        let locker = connect(arguments.engine, &arguments.ports, "peer", builder).await;
+        let locker = connect(arguments.engine, &arguments.ports, "peer", "", builder).await;
         let mut guard = None;
         for line in std::io::stdin().lines() {
             let line = line?;

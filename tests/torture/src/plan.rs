@@ -257,6 +257,7 @@ mod tests {
             let protection = Protection {
                 replicas: Some(replicas),
                 restart_grace,
+                resp2: false,
             };
             let plan = Plan::new(title, engine, 1).unwrap();
             plan.protected_by(protection).unwrap().class() == Class::Safe

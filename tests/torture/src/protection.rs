@@ -1,4 +1,4 @@
-//! The options that let the workers' lockers preserve mutual exclusion when Redis loses keys.
+//! The options that decide whether the workers' lockers preserve mutual exclusion when Redis loses keys.
 
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ pub const PAST_GRACE: Duration = Duration::from_millis(3100);
 /// The wait for a server that has just started, without `restart_grace`.
 const DEFAULT_GRACE: Duration = Duration::from_secs(2);
 const DEFAULT_CLUSTER_GRACE: Duration = Duration::from_secs(4);
+const DEFAULT_RESP2_GRACE: Duration = Duration::from_secs(4);
 const SWITCHOVER_GRACE: Duration = Duration::from_secs(4);
 
 #[derive(Args, Clone, Copy, Debug, Default)]
@@ -41,6 +42,10 @@ pub struct Protection {
     /// With this option, the "restart-empty" fault must not give a lock two holders.
     #[arg(long)]
     pub restart_grace: bool,
+
+    /// Connect the workers with `?protocol=resp2`
+    #[arg(long)]
+    pub resp2: bool,
 }
 
 impl Protection {
@@ -77,8 +82,14 @@ impl Protection {
             _ if self.restart_grace && fault.starts_a_master() => PAST_GRACE,
             _ if self.restart_grace || !(fault.starts_a_master() || is_promotion) => Duration::ZERO,
             Engine::Cluster => DEFAULT_CLUSTER_GRACE,
+            _ if self.resp2 => DEFAULT_RESP2_GRACE,
             _ => DEFAULT_GRACE,
         }
+    }
+
+    /// Returns the query of the workers' URLs.
+    pub fn query(self) -> &'static str {
+        if self.resp2 { "?protocol=resp2" } else { "" }
     }
 
     pub fn apply(self, mut builder: Builder) -> Builder {
@@ -95,6 +106,7 @@ impl Protection {
     pub fn to_args(self) -> Vec<String> {
         let replicas = self.replicas.map(|count| format!("--replicas={count}"));
         let grace = self.restart_grace.then(|| "--restart-grace".to_owned());
-        replicas.into_iter().chain(grace).collect()
+        let resp2 = self.resp2.then(|| "--resp2".to_owned());
+        replicas.into_iter().chain(grace).chain(resp2).collect()
     }
 }

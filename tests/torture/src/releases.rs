@@ -45,7 +45,7 @@ impl Releases {
         }
         for (lane, ports) in ports.iter().enumerate().take(LANES) {
             let client = worker::client_name(lane);
-            let locker = worker::connect(plan.engine, ports, &client, Locker::builder).await;
+            let locker = worker::connect(plan.engine, ports, &client, "", Locker::builder).await;
             releases.lockers.push(locker);
         }
         let ttl = Duration::from_secs(plan.seconds) + TTL_SURPLUS;

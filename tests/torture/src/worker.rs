@@ -117,6 +117,7 @@ pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
         arguments.engine,
         &arguments.ports,
         &client,
+        arguments.protection.query(),
         builder,
     ));
     let worker = Arc::new(Worker {
@@ -204,14 +205,15 @@ pub async fn connect(
     engine: Engine,
     ports: &[u16],
     client: &str,
+    query: &str,
     builder: impl Fn() -> Builder,
 ) -> Locker {
     let login = Network::login(client);
     let urls: Vec<_> = ports
         .iter()
-        .map(|port| format!("redis://{login}@127.0.0.1:{port}/"))
+        .map(|port| format!("redis://{login}@127.0.0.1:{port}/{query}"))
         .collect();
-    let master = format!("redis://{login}@{MASTER}/");
+    let master = format!("redis://{login}@{MASTER}/{query}");
     let driver = parent_id();
     // A worker may be started in the middle of a fault.
     loop {
