@@ -34,6 +34,16 @@ impl Setting {
 }
 
 impl Safety {
+    /// Returns `true` unless both `restart_grace` and `wait_for_replicas` are set.
+    pub(crate) fn has_default_wait(&self) -> bool {
+        self.restart_grace.is_none() || self.replicas.is_none()
+    }
+
+    /// Returns the `restart_grace`, unless it is unset or turned off.
+    pub(crate) fn explicit_grace(&self) -> Option<Duration> {
+        self.restart_grace.filter(|grace| !grace.is_zero())
+    }
+
     /// Applies the options in the URL of one server. A malformed URL is reported when it is parsed.
     pub(crate) fn add_url(&mut self, url: &str) -> Result<(), Error> {
         let Some(url) = redis::parse_redis_url(url) else {

@@ -107,6 +107,11 @@ impl Fault {
         }
     }
 
+    /// Creates a permanent fault for a server that we refuse to use.
+    pub(crate) fn refusal(server: &Arc<str>, text: String) -> Self {
+        Self::permanent(server, io::Error::new(io::ErrorKind::InvalidData, text))
+    }
+
     /// Creates a temporary fault for a reply that was late or unusable.
     pub(crate) fn no_reply(server: &Arc<str>, message: &'static str) -> Self {
         Self::temporary(server, io::Error::new(io::ErrorKind::TimedOut, message))

@@ -91,3 +91,23 @@ fn sources(folder: impl AsRef<Path>) -> Vec<(PathBuf, String)> {
     }
     found
 }
+
+#[test]
+fn each_row_of_the_table_of_servers_is_also_a_row_in_the_unit_test() {
+    let (_, table) = include_str!("../logged/servers.rs")
+        .split_once("\nservers! {")
+        .unwrap();
+    let (table, _) = table.split_once("\n}").unwrap();
+    let names: Vec<_> = table
+        .lines()
+        .filter_map(|line| line.split_once(": {"))
+        .collect();
+    assert!(names.len() > 10, "{names:?}");
+    let unit_test = include_str!("../../src/backend/redis/vetting/tests.rs");
+    for (name, _) in names {
+        assert!(
+            unit_test.contains(&format!("({:?}, ", name.trim())),
+            "{name}"
+        );
+    }
+}

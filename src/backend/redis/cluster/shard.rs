@@ -13,11 +13,11 @@ use crate::backend::redis::cluster::Cluster;
 use crate::backend::redis::cluster::map::Address;
 use crate::backend::redis::cluster::members::Members;
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::info::Role;
 use crate::backend::redis::connection::replicas::state::VOUCHED_FOR;
 use crate::backend::redis::dial::endpoint::{Endpoint, Monitors};
 use crate::backend::redis::errors::class::{is_rejection, server_error};
 use crate::backend::redis::errors::server_error::ServerError;
+use crate::backend::redis::vetting::facts::Role;
 use crate::error::Fault;
 use crate::types::key::tag_for_slot;
 

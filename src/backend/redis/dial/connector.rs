@@ -27,9 +27,9 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::look::{Inspector, Looks};
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
+use crate::backend::redis::connection::looks::{Inspector, Looks};
 use crate::backend::redis::connection::push::PushReceiver;
 use crate::backend::redis::connection::replicas::automatic::Masters;
 use crate::backend::redis::connection::replicas::{ReplicaWait, Setting};
@@ -42,14 +42,14 @@ use crate::backend::redis::dial::scheme;
 use crate::backend::redis::dial::settings::{ConnectOptions, await_provider};
 use crate::backend::redis::dial::stream::Dialler;
 use crate::backend::redis::dial::subscribe::Subscriber;
-use crate::backend::redis::dial::succession::LastMaster;
 use crate::backend::redis::errors::class::{
     fault_of, is_login_refused, is_not_resp, is_permanent_connect_error,
 };
 use crate::backend::redis::errors::server_error::ServerError;
-use crate::backend::redis::restarts;
+use crate::backend::redis::vetting::address::{Address, until_expired};
 use crate::backend::{MIN_FIRST_CONNECT_TIMEOUT, PushListener};
 use crate::error::Fault;
+use crate::telemetry::throttle::Throttle;
 
 /// The capacity of the redis-rs queue of requests waiting to be written.
 ///
@@ -90,7 +90,8 @@ pub(crate) struct Connector {
     had_foreign_answer: AtomicBool,
     login_refusals: Arc<LoginRefusals>,
     inspector: Arc<Inspector>,
-    last_master: LastMaster,
+    /// The addresses and `run_id`s whose explicit grace period has been logged, for as long as one lasts.
+    pub(super) reported_starts: Throttle<(Arc<str>, Option<String>)>,
     pub(super) masters: Arc<Masters>,
 }
 
@@ -121,10 +122,16 @@ impl Connector {
         let named = || endpoint::describe_server(&*endpoint, &info.addr().to_string(), info.addr());
         let login_refusals = LoginRefusals::new(options.credentials.is_some());
         let server = endpoint.current_server().unwrap_or_else(named);
+        let longest_grace = until_expired(options.safety.restart_grace.unwrap_or_default(), 0);
         Arc::new_cyclic(|this: &Weak<Self>| Self {
             subscriber: Subscriber::new(Arc::clone(&server), Arc::clone(&endpoint)),
             server,
-            inspector: Inspector::new(options.command_timeout, options.has_checks()),
+            inspector: Arc::new(Inspector {
+                timeout: options.command_timeout,
+                safety: options.safety,
+                layout: Arc::clone(&options.layout),
+                ..Inspector::default()
+            }),
             masters: Arc::new(Masters::new(
                 Weak::clone(this) as _,
                 endpoint.monitors().is_some(),
@@ -138,7 +145,7 @@ impl Connector {
             options,
             hang_threshold: Mutex::default(),
             protocols: Protocols::default(),
-            last_master: LastMaster::default(),
+            reported_starts: Throttle::every(longest_grace + Duration::from_secs(2)),
             had_foreign_answer: AtomicBool::new(false),
             login_refusals: Arc::new(login_refusals),
         })
@@ -249,10 +256,10 @@ impl Connector {
     }
 
     /// Tells the endpoint about a failed attempt, and adds the address's origin to the fault.
-    fn on_failure(&self, mut fault: Fault, server: &str, address: &ConnectionAddr) -> Fault {
+    fn on_failure(&self, mut fault: Fault, server: &Arc<str>, address: &ConnectionAddr) -> Fault {
         if !fault.permanent {
             self.endpoint.on_unavailable(server);
-            restarts::on_unavailable(server);
+            Address::of(server).lock().last_outage = Some(std::time::Instant::now());
         }
         fault.server = endpoint::describe_server(&*self.endpoint, server, address);
         fault
@@ -265,18 +272,11 @@ impl Connector {
         deadline: Instant,
     ) -> Result<Connection, Fault> {
         let connection = self.open_with_best_protocol(target, deadline).await?;
-        // Sentinels and clusters name their masters.
-        if self.endpoint.monitors().is_none() {
-            (self.last_master).on_connected(&target.server, &connection.info());
-        }
         if self.can_fail_over() {
             connection.ensure_master(deadline).await?;
         }
         if self.endpoint.wants_pushes() {
-            self.options
-                .restart_grace
-                .apply_to(&connection, deadline)
-                .await?;
+            self.set_grace(&connection, deadline).await?;
         }
         self.endpoint.admit(&connection, deadline).await?;
         if connection.replicas.is_explicit() {
@@ -293,7 +293,7 @@ impl Connector {
     }
 
     /// Returns `true` if a wrong port or scheme has been ruled out.
-    fn is_address_proven(&self) -> bool {
+    pub(super) fn is_address_proven(&self) -> bool {
         self.was_reached() || self.endpoint.is_in_connected_cluster()
     }
 
@@ -344,7 +344,7 @@ impl Connector {
             .set_write_backpressure_boundary(MAX_WRITE_BYTES);
         let speaks_resp3 = settings.protocol() != ProtocolVersion::RESP2;
         let replicas = ReplicaWait::new(match self.endpoint.wants_pushes() {
-            true => Setting::new(self.options.replicas, will_look, &self.masters),
+            true => Setting::new(self.options.safety.replicas, will_look, &self.masters),
             false => Setting::Off,
         });
         if speaks_resp3 {
@@ -358,8 +358,7 @@ impl Connector {
         match timeout_at(deadline, connecting).await {
             Ok(dialled) => Ok(dialled.map(|dialled| {
                 let channel = self.subscriber.choose_channel();
-                let last_mark = restarts::last_mark(&target.server);
-                let looks = Looks::new(Arc::clone(&self.inspector), last_mark, will_look);
+                let looks = Looks::new(Arc::clone(&self.inspector), will_look);
                 Connection::new(dialled, health, channel, speaks_resp3, replicas, looks)
             })),
             Err(_) => Err(self.timeout_fault(&target.server)),

@@ -13,6 +13,7 @@ use crate::backend::BackendFuture;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::dial::endpoint::Endpoint;
+use crate::backend::redis::vetting::identity::{Identity, Sameness};
 use crate::error::Fault;
 
 /// The error for a quorum member that turns out to be the same server as another member.
@@ -34,7 +35,7 @@ pub(crate) struct DistinctServers {
 
 /// A connection that has been accepted into the quorum.
 struct Admitted {
-    run_id: String,
+    identity: Identity,
     health: Weak<Health>,
 }
 
@@ -54,18 +55,19 @@ impl Endpoint for DistinctServers {
         _deadline: Instant,
     ) -> BackendFuture<'a, ()> {
         Box::pin(async move {
-            let Some(run_id) = connection.info().run_id.clone() else {
-                return Ok(());
-            };
+            let identity = connection.facts().identity.clone();
+            let is_same = |it: &&Admitted| identity.compare(&it.identity) == Sameness::Proven(true);
             let mut connections = self.connections.lock();
             connections.retain(|other| other.name().is_some());
-            let same_server = connections.iter().filter(|other| other.run_id == run_id);
-            let mut names = same_server.filter_map(Admitted::name);
+            let mut names = connections
+                .iter()
+                .filter(is_same)
+                .filter_map(Admitted::name);
             if names.any(|name| name != *connection.server()) {
                 return Err(DuplicateServer::fault(connection.server()));
             }
             let health = Arc::downgrade(&connection.health);
-            connections.push(Admitted { run_id, health });
+            connections.push(Admitted { identity, health });
             Ok(())
         })
     }

@@ -10,6 +10,7 @@ pub(super) mod connector;
 pub(crate) mod distinct_servers;
 pub(crate) mod endpoint;
 mod extra_attempts;
+mod grace;
 pub(super) mod lookups;
 mod protocol;
 mod resp2;
@@ -17,7 +18,6 @@ pub(super) mod scheme;
 pub(crate) mod settings;
 pub(super) mod stream;
 mod subscribe;
-pub(super) mod succession;
 #[cfg(test)]
 mod tests;
 mod witness;

@@ -47,7 +47,6 @@ pub(super) struct Protocols {
     pub(super) hangs_up_until: Mutex<Option<Instant>>,
     /// Throttles the warning that the server does not support user names.
     pub(super) user_warning: Throttle,
-    pub(super) unprotected_warning: Throttle,
 }
 
 /// The reason a RESP3 connection could not be opened.

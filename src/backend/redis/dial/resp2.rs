@@ -5,7 +5,6 @@
 //! after a `PING` had worked, at an address that has never survived one. For the next [`RETRY_AFTER`], setup
 //! only sends `PING` and what the URL requires.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use redis::{ProtocolVersion, RedisConnectionInfo};
@@ -16,8 +15,8 @@ use crate::backend::redis::dial::auth::log_in;
 use crate::backend::redis::dial::connector::{Connector, Target};
 use crate::backend::redis::dial::protocol::RETRY_AFTER;
 use crate::backend::redis::errors::class::is_protocol_mismatch;
+use crate::backend::redis::vetting::facts::{Facts, Why};
 use crate::error::Fault;
-use crate::telemetry::events::event;
 
 impl Connector {
     pub(super) async fn open_resp2(
@@ -27,7 +26,7 @@ impl Connector {
     ) -> Result<Connection, Fault> {
         let (known, mut hang_ups) = (&self.protocols, 0);
         let has_survived = || known.has_survived_look.load(Ordering::Relaxed);
-        let needs_look = self.options.has_default_wait() && self.endpoint.wants_pushes();
+        let needs_look = self.options.safety.has_default_wait() && self.endpoint.wants_pushes();
         while needs_look && (has_survived() || *known.hangs_up_until.lock() < Some(Instant::now()))
         {
             let connection = self.dial_resp2(target, true, deadline).await?;
@@ -44,8 +43,8 @@ impl Connector {
             }
         }
         let connection = self.dial_resp2(target, false, deadline).await?;
-        if needs_look && known.unprotected_warning.allows(()) {
-            report_unprotected(Arc::clone(connection.server()));
+        if needs_look {
+            connection.warn_about(&Facts::hidden(&Why::HangsUp));
         }
         Ok(connection)
     }
@@ -81,16 +80,4 @@ async fn first_look(connection: &Connection, deadline: Instant) -> Result<(), Fa
     }
     connection.record(look);
     Ok(())
-}
-
-fn report_unprotected(server: Arc<str>) {
-    event!(
-        warn,
-        "protections_off",
-        %server,
-        cause = "the server closes the connection on a command such as INFO or WAIT",
-        "locks cannot wait for a replica or for a server that has just started, so a failover or a \
-         restart could give a lock two holders: connect to redis directly, or accept that by \
-         setting wait_for_replicas and restart_grace to 0"
-    );
 }

@@ -7,11 +7,11 @@ use redis::{ConnectionInfo, RedisConnectionInfo};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
-use crate::backend::redis::connection::facts::layout::KnownLayout;
 use crate::backend::redis::dial::endpoint::{AddressMap, Endpoint};
-use crate::backend::redis::restarts::RestartGrace;
+use crate::backend::redis::vetting::layout::KnownLayout;
 use crate::config::credentials::Credentials;
 use crate::config::provider::Provider;
+use crate::config::safety::Safety;
 use crate::config::tls::Tls;
 use crate::error::{Cause, Fault};
 use crate::util::dns::Resolver;
@@ -27,26 +27,13 @@ pub(crate) struct ConnectOptions {
     /// Applied to addresses announced by a cluster or by Sentinel.
     pub(crate) address_map: Option<AddressMap>,
     pub(crate) resolver: Resolver,
-    pub(crate) restart_grace: Arc<RestartGrace>,
-    /// The count that `wait_for_replicas` has set, if any.
-    pub(crate) replicas: Option<u32>,
-    pub(crate) allows_eviction: bool,
+    pub(crate) safety: Safety,
     pub(crate) layout: Arc<KnownLayout>,
     /// The watchdog's runtime, which starts later than the backend.
     pub(crate) watchdog: Arc<OnceLock<Handle>>,
 }
 
 impl ConnectOptions {
-    /// Returns `true` if a default relies on `INFO`, and a server that refuses it is still used.
-    pub(super) fn has_checks(&self) -> bool {
-        !self.restart_grace.is_explicit() && (!self.allows_eviction || self.has_default_wait())
-    }
-
-    /// Returns `true` unless both `restart_grace` and `wait_for_replicas` are set.
-    pub(super) fn has_default_wait(&self) -> bool {
-        self.restart_grace.is_automatic() || self.replicas.is_none()
-    }
-
     #[cfg(test)]
     pub(crate) fn for_tests(command_timeout: Duration, resolver: Resolver) -> Self {
         use crate::config::tls::Certificates;
@@ -57,9 +44,7 @@ impl ConnectOptions {
             tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
             address_map: None,
             resolver,
-            restart_grace: RestartGrace::new(None),
-            replicas: None,
-            allows_eviction: false,
+            safety: Safety::default(),
             layout: Arc::default(),
             watchdog: Arc::default(),
         }

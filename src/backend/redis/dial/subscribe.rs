@@ -115,7 +115,7 @@ impl Subscriber {
         connection.receives_grants = grants.subscription == SubscribeOutcome::Confirmed;
         connection.record(look?);
         connection.has_tracking = has_tracking? && !self.drops_pushes.load(Ordering::Relaxed);
-        if connection.has_tracking && connection.info().eviction.is_some() {
+        if connection.has_tracking && connection.facts().eviction_policy().is_some() {
             // `NOLOOP` would also hide the keys that are evicted to make room for our own commands.
             let mut track = redis::cmd("CLIENT");
             let track = track.arg(&["TRACKING", "ON", "OPTIN"]);

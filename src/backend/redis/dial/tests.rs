@@ -13,7 +13,6 @@ use crate::backend::redis::dial::connector::Connector;
 use crate::backend::redis::dial::endpoint::FixedEndpoint;
 use crate::backend::redis::dial::extra_attempts;
 use crate::backend::redis::dial::settings::ConnectOptions;
-use crate::backend::redis::restarts::RestartGrace;
 use crate::backend::tests::NoopListener;
 use crate::util::dns::Resolver;
 
@@ -59,11 +58,9 @@ async fn lookups_after(earlier: &[Duration], now: Duration, time: Duration) -> u
         }
     });
     // With both options set, a RESP2 connection asks the server nothing.
-    let options = ConnectOptions {
-        restart_grace: RestartGrace::new(Some(Duration::ZERO)),
-        replicas: Some(0),
-        ..ConnectOptions::for_tests(10 * SLOW, resolver)
-    };
+    let mut options = ConnectOptions::for_tests(10 * SLOW, resolver);
+    options.safety.restart_grace = Some(Duration::ZERO);
+    options.safety.replicas = Some(0);
     let url = format!("redis://a.test:{}/?protocol=resp2", server.port());
     let info = url.into_connection_info().unwrap();
     let connector = Connector::new(

@@ -8,7 +8,6 @@ use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::replicas::state::Answer;
 use crate::backend::redis::connection::replicas::witness::{Witness, ask_address};
 use crate::backend::redis::dial::connector::Connector;
-use crate::backend::redis::restarts;
 use crate::error::Fault;
 
 impl Witness for Connector {
@@ -19,9 +18,6 @@ impl Witness for Connector {
                 let vouched = monitors.vouch_for(connection.server(), timeout).await;
                 return vouched.map(Answer::Master);
             }
-            // The address may have moved since others had such a write accepted. This connection would
-            // then be the first to reach the new master, and decide on its grace period.
-            restarts::on_write(connection.server(), true);
             let new = self.open().await?;
             ask_address(&new, connection, Instant::now() + timeout).await
         })

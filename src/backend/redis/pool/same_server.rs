@@ -1,8 +1,7 @@
 //! Checks that a new connection goes to the same server as the others (C6).
 //!
-//! The new connection publishes to another connection's channel, and the server reports whether any
-//! client received the message. The result does not depend on the other connection, because it may
-//! go to an old server that has hung.
+//! Unless both have the same `run_id`, the new connection publishes to another connection's channel, and
+//! the server reports whether any client received the message.
 //!
 //! The check runs on the new connection's runtime, which may only exist for a single call. It
 //! therefore has to start early and take few round trips.
@@ -17,23 +16,19 @@ use futures_util::future::{join_all, join3, select_ok};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::info::Role;
 use crate::backend::redis::pool::{CheckPause, Connections};
+use crate::backend::redis::vetting::facts::Role;
 use crate::telemetry::events::event;
 
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(10 * 60);
 
-/// How a new connection's server compares with the server of the other connections.
-enum Comparison {
-    SameServer,
-    AnotherMaster {
-        /// The IDs of the other connections that are known to go to the new connection's server.
-        current: Vec<u64>,
-        /// The connections whose channel has no subscriber on that server.
-        differing: Vec<Arc<Connection>>,
-    },
-    Unknown,
+/// The other connections, if a new one has reached another master.
+struct Others {
+    /// The IDs of those that are known to go to the new connection's server.
+    current: Vec<u64>,
+    /// Those that are known not to.
+    differing: Vec<Arc<Connection>>,
 }
 
 impl Connections {
@@ -48,19 +43,27 @@ impl Connections {
         let (Some(this), Some(newest)) = (this.upgrade(), newest.upgrade()) else {
             return;
         };
-        match this.compare_servers(&newest).await {
-            Comparison::SameServer => *this.check_pause.lock() = None,
-            Comparison::AnotherMaster { current, differing } => {
-                let length = pause.map_or(FIRST_PAUSE, |pause| MAX_PAUSE.min(pause.length * 2));
-                let end = Instant::now() + length;
-                *this.check_pause.lock() = Some(CheckPause { length, end });
-                let why = "a newer connection to the same address seems to reach another master";
-                this.abandon(why, |other| {
-                    other.id() != newest.id() && !current.contains(&other.id())
-                });
-                this.warn_if_open(&differing).await;
-            }
-            Comparison::Unknown => {}
+        let Some(other) = this.latest_other(is_comparable) else {
+            return;
+        };
+        let deadline = Instant::now() + this.connector.options.command_timeout;
+        let is_same = newest.is_same_server(&other, deadline).await;
+        drop(other);
+        if is_same == Some(true) {
+            *this.check_pause.lock() = None;
+        }
+        // The channel of a closed connection has no subscriber either, and we may not have noticed that it
+        // has closed.
+        if is_same == Some(false)
+            && let Some(others) = this.compare_with_each(&newest, deadline).await
+        {
+            let length = pause.map_or(FIRST_PAUSE, |pause| MAX_PAUSE.min(pause.length * 2));
+            let end = Instant::now() + length;
+            *this.check_pause.lock() = Some(CheckPause { length, end });
+            let why = "a newer connection to the same address seems to reach another master";
+            let is_current = |id| id == newest.id() || others.current.contains(&id);
+            this.abandon(why, |other| !is_current(other.id()));
+            this.warn_if_open(&others.differing).await;
         }
     }
 
@@ -74,53 +77,34 @@ impl Connections {
         }
     }
 
-    async fn compare_servers(&self, newest: &Connection) -> Comparison {
-        let Some(other) = self.latest_other(is_comparable) else {
-            return Comparison::Unknown;
-        };
-        let deadline = Instant::now() + self.connector.options.command_timeout;
-        match newest.shares_server_with(&other, deadline).await {
-            Some(true) => Comparison::SameServer,
-            // The channel of a closed connection has no subscriber either, and we may not have
-            // noticed that it has closed.
-            Some(false) => self.compare_with_each(newest, deadline).await,
-            None => Comparison::Unknown,
-        }
-    }
-
-    async fn compare_with_each(&self, newest: &Connection, deadline: Instant) -> Comparison {
+    async fn compare_with_each(&self, newest: &Connection, deadline: Instant) -> Option<Others> {
         let all = self.all().into_iter();
         let others = all
             .filter_map(|(_, other)| other.usable())
             .filter(|other| other.id() != newest.id() && is_comparable(other));
         let (mut compared, is_counted, role) = join3(
             join_all(others.map(async |other| {
-                let is_same = newest.shares_server_with(&other, deadline).await;
+                let is_same = newest.is_same_server(&other, deadline).await;
                 (other, is_same)
             })),
-            newest.shares_server_with(newest, deadline),
+            newest.reaches_channel_of(newest, deadline),
             newest.fetch_role(deadline),
         )
         .await;
         // Some services count subscribers differently from Redis, so "no receivers" proves nothing
         // unless the new connection is counted on its own channel.
-        if is_counted != Some(true) {
-            return Comparison::Unknown;
-        }
+        is_counted.filter(|is_counted| *is_counted)?;
         // A host name can also point to a replica, or still point to an old master. If the server does
         // not tell, we assume that it is a master.
         if !matches!(role, Ok(Some(Role::Master) | None)) {
-            return Comparison::Unknown;
+            return None;
         }
         compared.retain(|(other, _)| !other.is_broken());
         let differing = compared.extract_if(.., |(_, is_same)| *is_same == Some(false));
         let differing: Vec<_> = differing.map(|(other, _)| other).collect();
-        if differing.is_empty() {
-            return Comparison::Unknown;
-        }
         compared.retain(|(_, is_same)| *is_same == Some(true));
         let current = compared.iter().map(|(other, _)| other.id()).collect();
-        Comparison::AnotherMaster { current, differing }
+        (!differing.is_empty()).then_some(Others { current, differing })
     }
 }
 

@@ -49,7 +49,6 @@ use crate::backend::fan_out::half_agree;
 use crate::backend::redis::dial::endpoint::{Endpoint, FoundServer, Monitors, with_same_tls};
 use crate::backend::redis::dial::lookups::Lookups;
 use crate::backend::redis::dial::settings::ConnectOptions;
-use crate::backend::redis::dial::succession::report_master_change;
 use crate::backend::redis::pool::Connections;
 use crate::backend::redis::sentinel::choice::{
     Action, Event, Master, MasterChoice, Reply, RoundKind,
@@ -57,6 +56,7 @@ use crate::backend::redis::sentinel::choice::{
 use crate::backend::redis::sentinel::client::{
     MasterAddress, QueryError, ReportedMaster, Sentinel,
 };
+use crate::backend::redis::vetting::warnings::report_master_change;
 use crate::backend::server_health::{Report, ServerHealth};
 use crate::backend::{BackendFuture, PushListener};
 use crate::error::Fault;

@@ -11,11 +11,11 @@ use tokio::time::Instant;
 use crate::backend::Claim;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::batch::{BatchOp, Caller, is_refusal};
-use crate::backend::redis::connection::facts::layout::Layout;
 use crate::backend::redis::errors::class::is_cross_slot;
 use crate::backend::redis::script::Script;
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::reply::{Patience, Reply};
+use crate::backend::redis::vetting::layout::Layout;
 use crate::error::Fault;
 
 impl Server {

@@ -18,12 +18,12 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use crate::backend::Claim;
-use crate::backend::redis::connection::facts::layout::Layout;
 use crate::backend::redis::connection::push::MissingPushes;
 use crate::backend::redis::dial::settings::ConnectOptions;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Scripts, ServerMode};
 use crate::backend::redis::server::in_doubt::InDoubtRequests;
+use crate::backend::redis::vetting::layout::Layout;
 use crate::util::clock::Clock;
 
 /// The backend for one Redis deployment.

@@ -22,7 +22,6 @@ use uuid::Uuid;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::replicas::wait::WaitResult;
 use crate::backend::redis::connection::replicas::{Deadlines, Proof};
-use crate::backend::redis::restarts::on_lease_written;
 use crate::backend::{Claim, MIN_FIRST_CONNECT_TIMEOUT};
 use crate::error::Fault;
 use crate::types::options::lease_time;
@@ -87,7 +86,7 @@ impl Reply {
         if proof == Proof::Replica {
             connection.on_write_confirmed();
         }
-        on_lease_written(connection, proof);
+        connection.on_lease_written(proof);
         Ok(Confirmed { sent: self.sent })
     }
 

@@ -16,9 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant as Deadline, sleep};
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::info::{Replicas, Role, ServerInfo};
-use crate::backend::redis::connection::facts::layout::KnownLayout;
-use crate::backend::redis::connection::facts::look::Answered;
+use crate::backend::redis::connection::looks::Answered;
 use crate::backend::redis::connection::replicas::report::Reports;
 use crate::backend::redis::connection::replicas::state::{Answer, LookNeed, State, Step};
 use crate::backend::redis::connection::replicas::wait::{
@@ -27,6 +25,9 @@ use crate::backend::redis::connection::replicas::wait::{
 use crate::backend::redis::connection::replicas::witness::Witness;
 use crate::backend::redis::connection::replicas::{Deadlines, Proof};
 use crate::backend::redis::errors::class::{is_loading, is_wait_on_a_replica};
+use crate::backend::redis::vetting::facts::{Fact, Facts, Replicas, Role, Why};
+use crate::backend::redis::vetting::identity::{Identity, Sameness};
+use crate::backend::redis::vetting::layout::KnownLayout;
 use crate::backend::timeout::pause_aware_sleep;
 use crate::error::{Fault, TooFewReplicas};
 use crate::telemetry::metrics::measurement::MissingReplicas;
@@ -43,8 +44,8 @@ pub(crate) struct Masters {
     /// Whether sentinels or a cluster can replace the master.
     is_monitored: bool,
     pub(super) required: RequiredReplicas,
-    /// The processes that we have a connection to, with their `run_id`.
-    processes: Mutex<Vec<(String, Weak<Master>)>>,
+    /// The processes that we have a connection to.
+    processes: Mutex<Vec<(Identity, Weak<Master>)>>,
     /// The last change of [`State::had_replica`] in any of them.
     had_replica: AtomicBool,
     wait_answered: Answered,
@@ -87,11 +88,12 @@ impl Masters {
         }
     }
 
-    /// Returns the process with this `run_id`. Without one, a connection shares nothing.
-    fn process(&self, run_id: Option<&String>, now: Instant) -> Arc<Master> {
+    /// Returns the process with this identity. Without proof that it is the same, a connection shares nothing.
+    fn process(&self, identity: &Identity, now: Instant) -> Arc<Master> {
         let mut processes = self.processes.lock();
         processes.retain(|(_, master)| master.strong_count() > 0);
-        let mut known = processes.iter().filter(|(id, _)| Some(id) == run_id);
+        let is_same = |other| identity.compare(other) == Sameness::Proven(true);
+        let mut known = processes.iter().filter(|(other, _)| is_same(other));
         if let Some(master) = known.find_map(|(_, master)| master.upgrade()) {
             return master;
         }
@@ -101,7 +103,7 @@ impl Masters {
             state: Mutex::new(state),
             changed: Notify::new(),
         });
-        processes.extend(run_id.map(|id| (id.clone(), Arc::downgrade(&master))));
+        processes.push((identity.clone(), Arc::downgrade(&master)));
         master
     }
 }
@@ -148,6 +150,7 @@ impl Automatic {
         self.read(State::expects_replica).unwrap_or(false)
     }
 
+    /// Returns `true` if the master has lost a replica that its address could lead to next.
     pub(super) fn may_have_been_promoted(&self) -> bool {
         let has_left = |it: &State| it.expects_replica() || it.may_have_missed_failover();
         !self.masters.is_monitored && self.read(has_left) == Some(true)
@@ -162,23 +165,6 @@ impl Automatic {
         need.unwrap_or(LookNeed::None)
     }
 
-    /// Records what the server has reported in a look that was requested at `asked`.
-    pub(super) fn on_look(&self, connection: &Connection, info: &ServerInfo, asked: Instant) {
-        self.master
-            .get_or_init(|| self.masters.process(info.run_id.as_ref(), asked));
-        if info.replicas == Replicas::WithoutBacklog {
-            let why = "its INFO reports no replication backlog, and wait_for_replicas is not set";
-            self.masters.reports.cannot_wait(connection, why);
-        } else if info.has_portless_replica && !info.replicas.is_listed() {
-            let why = "its replica announces no port, and wait_for_replicas is not set";
-            self.masters.reports.cannot_wait(connection, why);
-        }
-        self.update(connection, |state| state.on_look(info.replicas, asked));
-        if self.read(State::may_have_missed_failover) == Some(true) {
-            (connection.health).set_may_be_demoted(connection.receives_grants);
-        }
-    }
-
     /// Records the outcome of a `WAIT`, and returns what its callers are told.
     pub(super) fn on_waited(&self, connection: &Connection, outcome: Outcome) -> Outcome {
         match &outcome {
@@ -189,7 +175,9 @@ impl Automatic {
                 }
             }
             Err(fault) if self.masters.wait_answered.on_error(fault) => {
-                self.masters.reports.cannot_wait(connection, &fault.cause);
+                let mut facts = Facts::clone(&connection.facts());
+                facts.replicas = Fact::Hidden(Why::Refused(fault.clone()));
+                connection.warn_about(&facts);
                 self.update(connection, State::on_wait_refused);
                 return Ok(Waited::Skipped(None));
             }
@@ -240,6 +228,9 @@ impl Automatic {
                     until,
                 } => {
                     if should_ask {
+                        // The address may have moved since others had such a write accepted. The witness's
+                        // connection would then be the first to meet the new master.
+                        connection.on_lease_written(Proof::NoReplica);
                         self.ask_witness(connection);
                     }
                     (should_wait, until)
@@ -316,7 +307,7 @@ impl Automatic {
             return;
         };
         // An atomic slot migration leaves a backlog on a master that never had a replica.
-        let replicas = if !had_replica && !connection.info().has_replicated {
+        let replicas = if !had_replica && !connection.facts().signs.has_replicated {
             None
         } else if is_listed || self.masters.is_monitored {
             Some(MissingReplicas::Failing)
@@ -325,42 +316,40 @@ impl Automatic {
         };
         self.masters.reports.no_replica(connection, replicas, since);
     }
-
-    pub(super) async fn probe(
-        &self,
-        connection: &Connection,
-        deadline: Deadline,
-    ) -> Result<Replicas, Fault> {
-        if self.confirming().is_some() {
-            return Ok(Replicas::Probed { has_answered: true });
-        }
-        let timeout = PROBE_TIMEOUT.min(self.masters.required.timeout());
-        let has_answered = match connection.probe_wait(1, timeout, deadline).await {
-            Ok(count) => {
-                self.masters.wait_answered.set();
-                matches!(count, Value::Int(1..))
-            }
-            Err(fault) if is_loading(&fault) => false,
-            Err(fault) if is_wait_on_a_replica(&fault) => return Ok(Replicas::Demoted),
-            Err(fault) if self.masters.wait_answered.on_error(&fault) => {
-                self.masters.reports.cannot_wait(connection, &fault.cause);
-                return Ok(Replicas::None);
-            }
-            Err(fault) => return Err(fault),
-        };
-        Ok(Replicas::Probed { has_answered })
-    }
-
-    /// Reports that a sharding proxy keeps us from waiting for the replica that the connection has seen.
-    pub(super) fn report_sharded(&self, connection: &Connection) {
-        if (self.master.get()).is_some_and(|master| master.state.lock().expects_replica()) {
-            let why = "a proxy spreads the keys over several servers";
-            self.masters.reports.cannot_wait(connection, why);
-        }
-    }
 }
 
 impl Connection {
+    /// Records a look that was requested at `asked`. Returns `true` if a failover may just have happened.
+    pub(crate) fn on_replicas_seen(&self, facts: &Facts, asked: Instant) -> bool {
+        self.replicas.automatic().is_some_and(|it| {
+            (it.master).get_or_init(|| it.masters.process(&facts.identity, asked));
+            let replicas = facts.replicas.known().copied();
+            it.update(self, |state| state.on_look(replicas, asked));
+            it.read(State::may_have_missed_failover) == Some(true)
+        })
+    }
+
+    /// Asks with `WAIT` whether the server has a replica, if the connection waits for one by default.
+    pub(crate) async fn probe_replicas(&self, deadline: Deadline) -> Result<Fact<Replicas>, Fault> {
+        let masters = match self.replicas.automatic() {
+            None => return Ok(Fact::Hidden(Why::NotAsked)),
+            Some(it) if it.confirming().is_none() => &it.masters,
+            Some(_) => return Ok(Fact::Known(Replicas::Probed { has_answered: true })),
+        };
+        let timeout = PROBE_TIMEOUT.min(masters.required.timeout());
+        let reply = self.probe_wait(1, timeout, deadline).await;
+        let has_answered = match reply.inspect(|_| masters.wait_answered.set()) {
+            Ok(count) => matches!(count, Value::Int(1..)),
+            Err(fault) if is_loading(&fault) => false,
+            Err(fault) if is_wait_on_a_replica(&fault) => {
+                return Ok(Fact::Known(Replicas::Demoted));
+            }
+            Err(fault) if !masters.wait_answered.on_error(&fault) => return Err(fault),
+            Err(fault) => return Ok(Fact::Hidden(Why::Refused(fault))),
+        };
+        Ok(Fact::Known(Replicas::Probed { has_answered }))
+    }
+
     /// Sends a `WAIT` that returns immediately, if the connection waits for replicas by default. Only a
     /// master accepts it. Fails if a proxy hangs up on it.
     pub(crate) async fn role_from_wait(&self, deadline: Deadline) -> Result<Option<Role>, Fault> {

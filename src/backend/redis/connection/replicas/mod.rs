@@ -20,7 +20,6 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::info::{Replicas, ServerInfo};
 use crate::backend::redis::connection::replicas::automatic::{Automatic, Masters};
 use crate::backend::redis::connection::replicas::forecast::Forecast;
 use crate::backend::redis::connection::replicas::state::LookNeed;
@@ -84,11 +83,6 @@ impl ReplicaWait {
             Setting::Automatic(automatic) => automatic.expects_replica(),
             Setting::Explicit(_) => true,
         }
-    }
-
-    /// Returns `true` if the master has lost a replica that its address could lead to next.
-    pub(crate) fn may_have_been_promoted(&self) -> bool {
-        (self.automatic()).is_some_and(Automatic::may_have_been_promoted)
     }
 
     pub(crate) fn is_explicit(&self) -> bool {
@@ -184,25 +178,12 @@ impl Connection {
         outcome
     }
 
-    /// Records what a look that was requested at `asked` has shown of the replicas.
-    pub(super) fn on_replicas_seen(&self, info: &ServerInfo, asked: std::time::Instant) {
-        if let Some(automatic) = self.replicas.automatic() {
-            automatic.on_look(self, info, asked);
-        }
-    }
-
-    /// Asks with `WAIT` whether the server has a replica, if its `INFO` does not say and we need to know.
-    pub(super) async fn probe_replicas(&self, deadline: Instant) -> Result<Replicas, Fault> {
-        match self.replicas.automatic() {
-            Some(automatic) => automatic.probe(self, deadline).await,
-            None => Ok(Replicas::None),
-        }
-    }
-
-    /// Reports that the address leads to several masters, so that `WAIT` means nothing.
-    pub(crate) fn report_sharded(&self) {
-        if let Some(automatic) = self.replicas.automatic() {
-            automatic.report_sharded(self);
+    /// Records a write that has started or extended a lease, for the grace period of the next master.
+    pub(crate) fn on_lease_written(&self, proof: Proof) {
+        if proof == Proof::Replica {
+            self.address.lock().last_unreplicated = None;
+        } else if (self.replicas.automatic()).is_some_and(Automatic::may_have_been_promoted) {
+            self.address.lock().last_unreplicated = Some(std::time::Instant::now());
         }
     }
 

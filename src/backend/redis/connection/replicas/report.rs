@@ -24,7 +24,6 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Reports {
     gaps: Mutex<GapLog>,
     count: Throttle,
-    cannot_wait: Throttle,
 }
 
 /// Decides which periods without a replica are logged.
@@ -59,7 +58,6 @@ impl Reports {
         Self {
             gaps: Mutex::new(GapLog::new()),
             count: Throttle::every(COUNT_INTERVAL),
-            cannot_wait: Throttle::once(),
         }
     }
 
@@ -105,22 +103,6 @@ impl Reports {
             replicas,
             ?missing_for,
             "a replica confirms locks again, or none is expected any more"
-        );
-    }
-
-    /// Reports that the master may have replicas, but that we cannot wait for them.
-    pub(super) fn cannot_wait(&self, connection: &Connection, cause: impl ToString) {
-        if !self.cannot_wait.allows(()) {
-            return;
-        }
-        let (server, cause) = (Arc::clone(connection.server()), cause.to_string());
-        event!(
-            warn,
-            "cannot_wait_for_replicas",
-            %server,
-            cause,
-            "redis may have replicas, but locks cannot wait for them, so a failover could give a \
-             lock two holders: fix the cause, or accept that by setting wait_for_replicas to 0"
         );
     }
 }

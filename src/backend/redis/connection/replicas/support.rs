@@ -4,11 +4,11 @@ use redis::Value;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::layout::Layout;
 use crate::backend::redis::connection::replicas::wait::MIN_WAIT;
 use crate::backend::redis::errors::class::{
     is_protocol_mismatch, is_rejection, is_wait_on_a_replica,
 };
+use crate::backend::redis::vetting::layout::Layout;
 use crate::error::{Fault, RefusalReason};
 
 /// More replicas than any master has, but few enough to be a valid argument everywhere.

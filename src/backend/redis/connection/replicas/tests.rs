@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 
-use crate::backend::redis::connection::facts::info::Replicas;
 use crate::backend::redis::connection::replicas::state::{Answer, LookNeed, State, Step};
+use crate::backend::redis::vetting::facts::Replicas;
 use crate::error::Fault;
 
 const TICK: Duration = Duration::from_millis(50);
@@ -107,9 +107,9 @@ impl World {
             Replica::CutOff if self.now < self.replica_since + 2 * SECOND => Replicas::Online,
             Replica::CutOff | Replica::Loading => Replicas::Lagging,
             Replica::Down => Replicas::Unlisted { is_abandoned: true },
-            Replica::Forgotten => Replicas::None,
+            Replica::Forgotten => Replicas::NoBacklog,
         };
-        self.state.on_look(replicas, self.now);
+        self.state.on_look(Some(replicas), self.now);
         self.log.push((self.now, Event::Looked(replicas)));
     }
 
@@ -198,7 +198,7 @@ impl World {
     fn ask(&mut self) {
         assert!(
             self.question.is_none(),
-            "V4: only one question is in flight"
+            "V3: only one question is in flight"
         );
         self.question = Some((self.witness, self.now, self.now + self.witness_delay));
         self.counts.questions += 1;
@@ -229,18 +229,18 @@ impl World {
         }
     }
 
-    /// V1 and V6: `WAIT` was refused, or the backlog has ended, and no look has shown a replica since.
+    /// V1: `WAIT` was refused, or the backlog has ended, and no look has shown a replica since.
     fn has_no_replica_to_wait_for(&self) -> bool {
         let is_sign = |event| matches!(event, Event::Looked(it) if it.is_listed());
         let last_sign = self.log.iter().rposition(|(_, event)| is_sign(*event));
         let since_then = &self.log[last_sign.map_or(0, |index| index + 1)..];
         let has = |wanted: fn(&Event) -> bool| since_then.iter().any(|(_, event)| wanted(event));
         has(|event| *event == Event::WaitRefused)
-            || (has(|event| *event == Event::Looked(Replicas::None))
+            || (has(|event| *event == Event::Looked(Replicas::NoBacklog))
                 && has(|event| matches!(event, Event::Answered(Witness::Vouches, _))))
     }
 
-    /// V5: the witness has vouched throughout a minute, and nothing has spoken against that since.
+    /// V4: the witness has vouched throughout a minute, and nothing has spoken against that since.
     fn is_gone(&self) -> bool {
         let (mut since, mut is_gone) = (None, false);
         for (_, event) in &self.log {
@@ -358,7 +358,7 @@ fn a_replica_that_is_online_but_does_not_confirm_is_no_witness() {
 fn the_pause_after_a_no_also_applies_while_a_replica_is_distant() {
     let start = Instant::now();
     let mut state = State::new(true, WAIT_TIMEOUT, true, start);
-    state.on_look(Replicas::Online, start);
+    state.on_look(Some(Replicas::Online), start);
     state.on_timeout(start);
     let (answered, now) = (start + 5 * SECOND, start + 6 * SECOND);
     let asks = |state: &mut State, now: Instant| match state.next_step(answered, now) {

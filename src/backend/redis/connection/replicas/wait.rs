@@ -2,14 +2,13 @@
 //!
 //! `WAIT` blocks its connection until the replicas acknowledge or it times out. For that reason,
 //! each connection has at most one `WAIT` in flight, which a background task sends on behalf of all
-//! callers.
+//! callers, so that none depends on another being polled (P9).
 //!
 //! # Invariants
 //!
 //! - **W1** A caller gets the result of a `WAIT` that was sent on the same connection after the last
 //!   copy of its script. It asks for one when that copy has been submitted, or after the reply.
-//! - **W2** No caller depends on another caller being polled (P9).
-//! - **W3** Other requests are delayed by at most one `WAIT`, and that delay does not count towards
+//! - **W2** Other requests are delayed by at most one `WAIT`, and that delay does not count towards
 //!   their timeouts. Missing replicas therefore do not make a connection look dead (P13).
 
 use std::future::pending;
@@ -177,7 +176,7 @@ impl Connection {
     async fn send_waking<T>(&self, wait: impl Future<Output = T>, timeout: Duration) -> T {
         let wake = async {
             let (sent, mut pings) = (Instant::now(), Vec::new());
-            for time in wake_ups(timeout, self.info().defers_acknowledgements) {
+            for time in wake_ups(timeout, self.facts().signs.defers_acknowledgements) {
                 sleep_until(sent + time).await;
                 pings.push(self.transport.submit(None, redis::cmd("PING")));
             }
@@ -196,11 +195,11 @@ impl Connection {
         let wait = wait_command(required.count, timeout);
         let now = Instant::now();
         // The server processes nothing else on this connection during the `WAIT`, so give other
-        // requests extra time (W3).
+        // requests extra time (W2).
         let _blocked = self.health.block_until(now + required.max_block());
         let reply = if callers.iter().any(|caller| caller.is_patient) {
             let all_gone = join_all(callers.iter_mut().map(|caller| caller.result.closed()));
-            // The next `WAIT` must not be sent while this one can still block the connection (W3).
+            // The next `WAIT` must not be sent while this one can still block the connection (W2).
             let unwanted = join(all_gone, sleep(required.max_block()));
             tokio::select! {
                 biased;
@@ -291,7 +290,7 @@ async fn serve_callers(
         }
         let sent = std::time::Instant::now();
         let outcome = connection.on_waited(connection.send_wait(required, &mut callers).await);
-        // These asked before the replicas were known to be missing, and would double the stall (W3).
+        // These asked before the replicas were known to be missing, and would double the stall (W2).
         while let Ok(Waited::TooFew(cause)) = &outcome
             && let Ok(caller) = requests.try_recv()
         {

@@ -8,8 +8,8 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::info::Role;
 use crate::backend::redis::connection::replicas::state::Answer;
+use crate::backend::redis::vetting::facts::Role;
 use crate::error::Fault;
 
 /// Whoever decides on failovers.
@@ -27,13 +27,11 @@ pub(crate) async fn ask_address(
     old: &Connection,
     deadline: Instant,
 ) -> Result<Answer, Fault> {
-    let info = new.info();
-    let is_same = match (&info.run_id, &old.info().run_id) {
-        (Some(new), Some(old)) => Some(new == old),
-        _ if old.receives_grants => new.shares_server_with(old, deadline).await,
-        _ => has_same_hint(new, old, deadline).await,
+    let is_same = match new.is_same_server(old, deadline).await {
+        None => new.has_same_hint(old, deadline).await,
+        proven => proven,
     };
-    let role = match info.role {
+    let role = match new.facts().role.known().copied() {
         None => new.fetch_role(deadline).await?,
         known => known,
     };
@@ -45,12 +43,4 @@ pub(crate) async fn ask_address(
         (_, Some(Role::Replica)) => Answer::Replaced(old.not_master()),
         _ => Answer::Unknown(no("the server does not tell who it is")),
     })
-}
-
-async fn has_same_hint(new: &Connection, old: &Connection, deadline: Instant) -> Option<bool> {
-    let hint = match new.info().start_hint.clone() {
-        Some(hint) => hint,
-        None => new.start_hint(deadline).await?,
-    };
-    old.has_hint(&hint, deadline).await
 }

@@ -4,7 +4,6 @@ use redis::{Cmd, Value};
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::layout::Layout;
 use crate::backend::redis::errors::class::{
     is_forbidden, is_key_forbidden, is_login_refused, is_rejection,
 };
@@ -13,6 +12,7 @@ use crate::backend::redis::errors::server_error::is_forbidden_in_script;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script, ServerMode};
 use crate::backend::redis::server::Server;
+use crate::backend::redis::vetting::layout::Layout;
 use crate::error::{Fault, RefusalReason};
 use crate::util::abbreviate::list_keys;
 

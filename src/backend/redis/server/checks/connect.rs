@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::backend::redis::server::Server;
+use crate::backend::redis::vetting::facts::Role;
 use crate::error::Fault;
 
 impl Server {
@@ -31,10 +32,9 @@ impl Server {
         permissions?;
         self.check_shards(&connection, &identifiers?, deadline)
             .await?;
-        if self.layout().is_proxied() {
-            connection.report_sharded();
+        if self.layout().is_proxied() && connection.has_looked() {
+            connection.warn_about(&connection.facts());
         }
-        self.check_uptime(&connection)?;
         connection.ensure_has_wait(self.layout(), deadline).await?;
         if !self.is_checked.swap(true, Ordering::Relaxed)
             && let Some(endpoint) = self.router.endpoint()
@@ -42,6 +42,11 @@ impl Server {
             endpoint.on_locker_connected();
         }
         Ok(())
+    }
+
+    pub(crate) async fn is_replica(&self, deadline: Instant) -> Result<bool, Fault> {
+        let connection = self.router.any(&self.prefix, deadline).await?;
+        Ok(connection.fetch_role(deadline).await? == Some(Role::Replica))
     }
 
     /// Generates a key name that no lock uses, for the checks at connect time.

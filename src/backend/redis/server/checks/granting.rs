@@ -1,10 +1,5 @@
-//! Blocks requests that could grant a lock if the server is unsuitable, or while it is in its
-//! `restart_grace` period (P15).
-//!
-//! Renewals, checks, releases and quorum repairs are still allowed. They only affect holders that
-//! acquired their lock before the restart, or from other servers.
+//! Asks `vetting/verdict.rs` before each request that can grant a lock, and obeys it.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,10 +7,10 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::backend::InGrace;
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::info::ServerInfo;
-use crate::backend::redis::restarts::begin_once_loaded;
+use crate::backend::redis::connection::replicas::state::LookNeed;
 use crate::backend::redis::script::{Script, ServerMode};
 use crate::backend::redis::server::Server;
+use crate::backend::redis::vetting::verdict::{Case, Verdict, verdict};
 use crate::error::Fault;
 
 impl Server {
@@ -32,44 +27,36 @@ impl Server {
         connection: &Arc<Connection>,
         deadline: Instant,
     ) -> Result<Duration, Fault> {
-        let mut delay = Duration::ZERO;
-        // A busy lock can be handed over within the process for as long as these succeed.
-        let keeps = matches!(script, Script::Keep | Script::SharedKeep);
-        if !keeps && !self.can_grant(script) {
-            return Ok(delay);
+        let only_keeps = matches!(script, Script::Keep | Script::SharedKeep);
+        if !only_keeps && !self.can_grant(script) {
+            return Ok(Duration::ZERO);
         }
-        // Loading, a promotion or a new setting does not close the connection, so look again before
-        // refusing.
-        let is_ready = |info: &ServerInfo| self.ensure_ready(connection, info);
-        if connection
-            .recent_info()
-            .is_none_or(|info| is_ready(&info).is_err())
-        {
-            let began = Instant::now();
-            is_ready(&*Box::pin(connection.look_again(deadline)).await?)?;
-            delay = began.elapsed();
-        }
-        // A quorum also uses servers that failed the checks at connect time, so check again here.
-        self.check_uptime(connection)?;
-        match connection.grace.get() {
-            Some(Some(grace)) if !keeps && Instant::now() < grace.end => {
-                Err(Fault::temporary(connection.server(), grace.or_sooner()))
+        let (server, mut looked_at) = (connection.server(), None);
+        loop {
+            let (now, (facts, arrived)) = (Instant::now(), connection.dated_facts());
+            let need = connection.look_need(&facts);
+            if need == LookNeed::Background {
+                connection.look_if_useful();
             }
-            _ => Ok(delay),
-        }
-    }
-
-    /// Fails if the server is unsuitable, or if its grace period cannot begin yet.
-    fn ensure_ready(&self, connection: &Connection, info: &ServerInfo) -> Result<(), Fault> {
-        self.ensure_suitable(connection, info)?;
-        if connection.grace.get().is_none() {
-            if info.is_loading {
-                let cause = io::Error::other("it is loading its data");
-                return Err(Fault::temporary(connection.server(), cause));
+            let case = Case {
+                server,
+                facts: &facts,
+                age: arrived.map(|time| now - time),
+                has_just_looked: looked_at.is_some(),
+                is_in_doubt: need == LookNeed::BeforeGrant,
+                layout: self.layout(),
+                grace: connection.grace.get().copied(),
+                only_keeps,
+                counter_ttl: self.scripts.counter_ttl,
+            };
+            match verdict(&self.options.safety, &case, now) {
+                Verdict::LookFirst => looked_at = Some(now),
+                Verdict::Refuse(fault) => return Err(fault),
+                Verdict::Hold(grace) => return Err(Fault::temporary(server, grace.or_sooner())),
+                Verdict::Send => return Ok(now - looked_at.unwrap_or(now)),
             }
-            begin_once_loaded(connection, info);
+            Box::pin(connection.look_again(deadline)).await?;
         }
-        Ok(())
     }
 
     /// Waits out the default grace period of the masters that the current runtime is connected to.
@@ -88,17 +75,6 @@ impl Server {
         }
         if let Some(end) = end {
             sleep_until(end).await;
-        }
-        Ok(())
-    }
-
-    /// Fails if `restart_grace` is used behind a sharding proxy, where one uptime cannot cover all
-    /// of the servers.
-    pub(super) fn check_uptime(&self, connection: &Connection) -> Result<(), Fault> {
-        if self.options.restart_grace.is_explicit() && self.layout().is_proxied() {
-            let text = "restart_grace needs the uptime of each server, which is not available \
-                        through a proxy that spreads the keys over several servers";
-            return Err(connection.refusal(text.to_owned()));
         }
         Ok(())
     }

@@ -22,12 +22,12 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::layout::Layout;
-use crate::backend::redis::connection::facts::start_hint::is_blank;
+use crate::backend::redis::connection::looks::same_server::is_blank;
 use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
+use crate::backend::redis::vetting::layout::Layout;
 use crate::error::Fault;
 use crate::types::key::Key;
 

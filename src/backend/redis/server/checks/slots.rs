@@ -7,11 +7,11 @@
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::layout::Layout;
 use crate::backend::redis::errors::class::is_cross_slot;
 use crate::backend::redis::errors::failure::Failure;
 use crate::backend::redis::router::{Router, cluster_node_fault};
 use crate::backend::redis::server::Server;
+use crate::backend::redis::vetting::layout::Layout;
 use crate::error::Fault;
 use crate::types::key::{probe_keys, slot};
 use crate::util::abbreviate::list_keys;

@@ -20,12 +20,12 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::expiry::Expiry;
-use crate::backend::redis::connection::facts::layout::Layout;
 use crate::backend::redis::connection::health::{MAX_BACKLOG_WAIT, MAX_IDLE};
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::redis::server::reply::Reply;
+use crate::backend::redis::vetting::layout::Layout;
 use crate::backend::reply::Committed;
 use crate::backend::{Claim, LeaseStatus};
 use crate::error::{Fault, LostReason, RefusalReason};

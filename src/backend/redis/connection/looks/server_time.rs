@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::data_age::wall_clock;
+use crate::backend::redis::vetting::facts::{ClockError, Fact, Why};
 use crate::types::options::CLOCK_TOLERANCE;
 
 /// The server's clock may be slower than ours by one part in this many. NTP slews by half as much.
@@ -18,20 +18,7 @@ pub(crate) struct ServerTime {
     received: Instant,
 }
 
-/// A difference between this machine's clock and the server's that exceeds the tolerance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ClockError {
-    /// Whether this machine is "ahead" or "behind".
-    pub(crate) direction: &'static str,
-    pub(crate) by: Duration,
-}
-
 impl ClockError {
-    /// Returns `true` if a time in microseconds that has just arrived is far from ours.
-    pub(super) fn is_likely(micros: u64) -> bool {
-        Duration::from_micros(micros.abs_diff(wall_clock())) > CLOCK_TOLERANCE
-    }
-
     /// `there` is the server's time, which it read between `sent` and `replied`.
     fn of(there: SystemTime, sent: SystemTime, replied: SystemTime) -> Option<Self> {
         let (direction, by) = match sent.duration_since(there) {
@@ -43,10 +30,19 @@ impl ClockError {
 }
 
 impl Connection {
-    /// Reads the server's clock, and compares it with ours. Returns `None` if the server does not tell.
-    pub(super) async fn compare_clocks(&self, deadline: Instant) -> Option<Option<ClockError>> {
+    /// Reads the server's clock, and compares it with ours.
+    pub(super) async fn compare_clocks(&self, deadline: Instant) -> Fact<Option<ClockError>> {
         let sent = SystemTime::now();
-        let reply = self.send(&redis::cmd("TIME"), deadline).await.ok()?;
+        let reply = self.request(&redis::cmd("TIME"), deadline).await;
+        match reply.map(|reply| self.on_time(reply)) {
+            Ok(Some(there)) => Fact::Known(ClockError::of(there, sent, SystemTime::now())),
+            Ok(None) => Fact::Hidden(Why::Omitted),
+            Err(fault) => Fact::Hidden(Why::Refused(fault)),
+        }
+    }
+
+    /// Records a reply to `TIME`, and returns the time in it.
+    fn on_time(&self, reply: redis::Value) -> Option<SystemTime> {
         let (seconds, micros): (u64, u64) = redis::from_redis_value(reply).ok()?;
         // Envoy 1.40 puts the whole time into the second field.
         if micros >= 1_000_000 {
@@ -54,8 +50,7 @@ impl Connection {
         }
         let micros = seconds.checked_mul(1_000_000)?.checked_add(micros)?;
         self.set_server_time(micros);
-        let there = SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(micros))?;
-        Some(ClockError::of(there, sent, SystemTime::now()))
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(micros))
     }
 
     /// Records the time in a reply that has just arrived.

@@ -6,8 +6,8 @@ use redis::Value;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::facts::info::Role;
 use crate::backend::redis::errors::class::{is_forbidden, is_rejection};
+use crate::backend::redis::vetting::facts::Role;
 use crate::error::{Fault, RefusalReason};
 
 impl Connection {
@@ -36,7 +36,7 @@ impl Connection {
     pub(crate) async fn ensure_master(&self, deadline: Instant) -> Result<(), Fault> {
         let role = match self.send_role(deadline).await {
             Err(fault) if is_forbidden(&fault) => {
-                self.require_info(deadline).await.map(|info| info.role)
+                (self.read_info(deadline).await).map(|facts| facts.role.known().copied())
             }
             outcome => outcome,
         };
