@@ -75,7 +75,7 @@ pub(crate) struct Fault {
 }
 
 /// See [`Fault::late_lookup`].
-const LATE_LOOKUP: io::ErrorKind = io::ErrorKind::WouldBlock;
+const LATE_LOOKUP: io::ErrorKind = io::ErrorKind::HostUnreachable;
 
 impl Fault {
     /// Creates a fault that should not be retried.

@@ -26,9 +26,9 @@ pub(crate) async fn first_holders(lock: &Lock) -> Result<Holders, Error> {
 }
 
 /// Returns whether `error` means that a DNS lookup has not been answered yet. The library reports
-/// this as an I/O error of kind `WouldBlock`.
+/// this as an I/O error of kind `HostUnreachable`.
 fn is_late_lookup(error: &Error) -> bool {
-    unavailable_kind(error) == Some(io::ErrorKind::WouldBlock)
+    unavailable_kind(error) == Some(io::ErrorKind::HostUnreachable)
 }
 
 /// Returns whether `error` means that a single server, or the lookup of its name, is late.
