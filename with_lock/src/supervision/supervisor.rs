@@ -120,7 +120,10 @@ impl<'a> Supervisor<'a> {
             }
             let time_to_work = self.lease.time_to_work(self.guard);
             if time_to_work.is_zero() && !self.guard.is_lost() {
-                return Err(Interruption::NotRenewed);
+                // If we were stopped, the job may have finished in time without our noticing.
+                let change = timeout(Duration::ZERO, self.job.changed()).await;
+                self.handle_change(change.or(Err(Interruption::NotRenewed))?);
+                continue;
             }
             tokio::select! {
                 biased;

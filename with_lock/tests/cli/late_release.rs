@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use testkit::{Proxy, Server, Servers};
+use testkit::{Proxy, Server, Servers, eventually_blocking};
 
 use crate::common::{KINDS, Running, ask, keys_left, run, with_lock};
 
@@ -58,6 +58,25 @@ fn the_minimum_hold_is_stored_after_a_restart_at_the_end_of_the_job() {
             });
         }
     });
+}
+
+#[test]
+fn a_job_that_has_finished_keeps_its_hold_if_with_lock_only_notices_after_the_ttl() {
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    let options = format!("--ttl 3s --grace 10m {HOLD} --url {}", link.url());
+    let mut running = start(&mut with_lock(&server, &options));
+    running.signal(Signal::STOP);
+    link.hold();
+    running.write("\n");
+    eventually_blocking("--ttl has elapsed", || {
+        ask::<i64>(&server, "PTTL job") < 599_500
+    });
+    running.signal(Signal::CONT);
+    assert!(running.diagnostic().contains(RETRYING));
+    link.pass();
+    assert_job_status(running);
+    assert!(ask::<i64>(&server, "TTL job") > 4 * 3600);
 }
 
 #[test]
@@ -164,7 +183,7 @@ fn a_quorum_only_makes_a_run_linger_while_it_has_no_majority() {
         let urls = links.each_ref().map(Proxy::url).join(" ");
         let mut command = with_lock(&servers.0[0], &format!("--quorum {LONG_LEASE} {HOLD}"));
         let mut running = start(command.env("REDIS_URL", urls));
-        testkit::eventually_blocking("every server has the key", || servers.with_key("job") == 3);
+        eventually_blocking("every server has the key", || servers.with_key("job") == 3);
         links[..failed].iter().for_each(Proxy::refuse);
         if failed == 2 {
             end_job_in_outage(&mut running);
