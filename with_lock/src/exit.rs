@@ -64,7 +64,6 @@ const RUST_ADVICE: &[(&str, &str)] = &[
     ),
     ("ttl must be", "--ttl must be"),
     (": ttl is ", ": --ttl is "),
-    ("hold_at_least must", "--hold-at-least must"),
     ("wait_for_replicas cannot", "--replicas cannot"),
     ("wait_for_replicas needs", "--replicas needs"),
     ("restart_grace must", "--restart-grace must"),

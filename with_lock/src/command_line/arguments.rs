@@ -26,6 +26,9 @@ pub(crate) enum Task {
     Print(clap::Error),
 }
 
+/// The longest time that the library keeps a lock taken for.
+const LONGEST_HOLD: Duration = Duration::from_hours(100 * 365 * 24);
+
 const RUN_USAGE: &str = "with_lock [OPTIONS] KEY -- COMMAND [ARGUMENT]...
        with_lock [OPTIONS] KEY -c LINE
        with_lock status [--json] KEY
@@ -121,7 +124,7 @@ pub(crate) struct Run {
     pub(crate) ttl: Duration,
 
     /// Keep the lock for at least this long, even if COMMAND finishes sooner
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_hold)]
     pub(crate) hold_at_least: Option<Duration>,
 
     /// Terminate COMMAND after this long and exit with 74 [default: no limit]
@@ -424,6 +427,14 @@ fn parse_limit(text: &str) -> Result<Duration, &'static str> {
     match duration::parse(text)? {
         Duration::ZERO => Err("the limit must not be zero; omit the option for no limit"),
         limit => Ok(limit),
+    }
+}
+
+/// Parses a duration, but rejects one that the release would have to shorten.
+fn parse_hold(text: &str) -> Result<Duration, &'static str> {
+    match duration::parse(text)? {
+        hold if hold > LONGEST_HOLD => Err("the hold must be at most 100 years"),
+        hold => Ok(hold),
     }
 }
 

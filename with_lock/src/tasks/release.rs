@@ -50,6 +50,7 @@ enum LateOutcome {
 }
 
 impl Release {
+    /// Releases `guard`, but keeps the lock taken until `hold_end`, which may have passed.
     pub(crate) async fn attempt(lock: Lock, guard: LockGuard, hold_end: Instant) -> Self {
         let start = Instant::now();
         Self {
@@ -57,7 +58,7 @@ impl Release {
             value: guard.value().to_owned(),
             lease_end: start + guard.remaining(),
             hold_end,
-            outcome: guard.unlock().await,
+            outcome: guard.unlock_after(hold_end - start).await,
             was_slow: start.elapsed() > SLOW_RELEASE,
         }
     }
@@ -120,7 +121,7 @@ impl Run {
         signals: Option<&mut Signals>,
     ) {
         let has_lease = !release.lease_left().is_zero();
-        // A job that a loss has interrupted has no hold, so that another run can complete it.
+        // We only look after the hold for as long as the lease lasts.
         let has_hold = has_lease && release.hold_left() > TOLERANCE;
         match &release.outcome {
             // A repeated release also succeeds if the key is gone, and can do so before the report of

@@ -68,6 +68,16 @@ enum Ending {
     Stopped(Interruption, &'static str),
 }
 
+impl Ending {
+    /// Returns whether we ended the job because its lease was lost or was running out.
+    fn is_about_lease(&self) -> bool {
+        matches!(
+            self,
+            Self::Stopped(Interruption::Lost | Interruption::NotRenewed, _)
+        )
+    }
+}
+
 impl Run {
     pub(crate) async fn run(&self) -> Result<Exit, Failure> {
         // Do this before installing signal handlers. It reads files, which can block, and Ctrl-C
@@ -148,6 +158,7 @@ impl Run {
         builder
     }
 
+    /// Returns the lock without `--hold-at-least`, because that depends on how the job ends.
     pub(super) fn lock(&self, locker: &Locker) -> Lock {
         let key = &*self.key;
         let lock = match self.permits {
@@ -157,12 +168,8 @@ impl Run {
             None => locker.mutex(key),
         };
         let lock = lock.ttl(self.lease().length()).renew_every(self.ttl / 3);
-        let lock = match &self.owner {
+        match &self.owner {
             Some(label) => lock.owner(label),
-            None => lock,
-        };
-        match self.hold_at_least {
-            Some(time) => lock.hold_at_least(time),
             None => lock,
         }
     }
@@ -296,7 +303,7 @@ impl Run {
         mut job: Job,
         guard: LockGuard,
         mut cover: Cover<'_>,
-        hold_end: Instant,
+        mut hold_end: Instant,
         signals: &mut Signals,
     ) -> Exit {
         let mut supervisor = Supervisor::new(&mut job, &guard, signals, self.lease());
@@ -315,6 +322,11 @@ impl Run {
         // After a request to terminate, as from `systemctl stop`, do not sit out an outage.
         let signals = (!supervisor.is_signalled()).then_some(signals);
         job.kill_watcher();
+        // A job that was stopped for its lease has no hold, so that another run can complete it. We
+        // cannot tell whether it has ignored `SIGTERM` and finished, or has only cleaned up.
+        if ending.is_about_lease() {
+            hold_end = Instant::now();
+        }
         // Print nothing before this, because writing to stderr can block if the pipe is full.
         let release = Release::attempt(self.lock(&client.locker), guard, hold_end).await;
         let second_release = cover.release().await;
@@ -327,11 +339,7 @@ impl Run {
     /// Reports an abnormal end of the job, and chooses the exit status.
     fn report_ending(&self, ending: Ending, loss: Option<&Error>) -> Exit {
         let about_lock = |problem: &str| format!("lock {:?}: {problem}", self.key);
-        let is_about_lease = matches!(
-            ending,
-            Ending::Stopped(Interruption::Lost | Interruption::NotRenewed, _)
-        );
-        if loss.is_some() && !is_about_lease {
+        if loss.is_some() && !ending.is_about_lease() {
             print_diagnostic(about_lock("the lease was lost before the command finished"));
         }
         let (why, how) = match ending {

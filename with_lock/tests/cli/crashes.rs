@@ -15,6 +15,7 @@ const CONFIGURATION: &str =
     "save ''\nrepl-diskless-sync-delay 0\nuser ann on >pw ~* &* +@all -@dangerous";
 /// The cron line of the guide, with a lease and a hold that outlast the test.
 const CRON: &str = "--no-wait --hold-at-least 5h --grace 1h";
+const UNTIL_DONE: &str = "until [ -e done ]; do sleep 0.1; done";
 const RESTORED: &str = "taken again for the rest of --hold-at-least";
 
 /// Servers with default protections, and the way in which runs reach them.
@@ -116,25 +117,34 @@ fn as_ann(url: &str) -> String {
     url.replace("//", "//ann:pw@")
 }
 
-/// Plays a scenario on each deployment concurrently. A failure names it as the thread.
+type Start = fn(&str) -> Deployment;
+
+const MAIN_DEPLOYMENTS: [(&str, Start); 3] = [
+    ("mutex", |text| Deployment::standalone(text, 1, "")),
+    ("permit", |text| {
+        Deployment::standalone(text, 1, "--permits 1")
+    }),
+    ("Sentinel", Deployment::sentinel),
+];
+const OTHER_DEPLOYMENTS: [(&str, Start); 4] = [
+    ("writer", |text| Deployment::standalone(text, 1, "-x")),
+    ("quorum", |text| Deployment::standalone(text, 3, "--quorum")),
+    ("without INFO", Deployment::without_info),
+    ("Cluster", Deployment::cluster),
+];
+
+fn for_each_deployment(configuration: &str, play: fn(Deployment) -> bool) {
+    let deployments = [&MAIN_DEPLOYMENTS[..], &OTHER_DEPLOYMENTS].concat();
+    for_each_of(&deployments, configuration, play);
+}
+
+/// Plays a scenario on `deployments` concurrently. A failure names the deployment as the thread.
 ///
 /// The scenario returns whether the rival was kept out. The first run is only 2 s ahead, which a busy
 /// machine can use up, so it gets several attempts.
-fn for_each_deployment(configuration: &str, play: fn(Deployment) -> bool) {
-    type Start = fn(&str) -> Deployment;
-    let deployments: [(_, Start); _] = [
-        ("mutex", |text| Deployment::standalone(text, 1, "")),
-        ("writer", |text| Deployment::standalone(text, 1, "-x")),
-        ("permit", |text| {
-            Deployment::standalone(text, 1, "--permits 1")
-        }),
-        ("quorum", |text| Deployment::standalone(text, 3, "--quorum")),
-        ("without INFO", Deployment::without_info),
-        ("Sentinel", Deployment::sentinel),
-        ("Cluster", Deployment::cluster),
-    ];
+fn for_each_of(deployments: &[(&str, Start)], configuration: &str, play: fn(Deployment) -> bool) {
     thread::scope(|scope| {
-        for (name, start) in deployments {
+        for &(name, start) in deployments {
             let attempts = move || {
                 for _ in 0..4 {
                     if play(start(configuration)) {
@@ -229,6 +239,52 @@ fn a_finished_job_is_not_repeated_after_a_short_outage() {
         first.end_job();
         deployment.restart();
         first.keeps_out(rival, &deployment)
+    });
+}
+
+/// Has an outage stop the job, and checks that the next run completes it.
+fn stop_and_repeat_job(mut deployment: Deployment, has_persistence: bool, ignores_sigterm: bool) {
+    let reaction = if ignores_sigterm { "" } else { "exit" };
+    let job = format!("trap 'echo asked; {reaction}' TERM; echo in; {UNTIL_DONE}");
+    let mut command = deployment.command(&format!("{CRON} --ttl 3s"), &job);
+    let mut first = Running::start(command.current_dir(deployment.servers[0].folder()));
+    assert_eq!(first.line(), "in");
+    if has_persistence {
+        deployment.servers.iter().for_each(Server::save);
+    }
+    deployment.crash();
+    assert_eq!(first.line(), "asked");
+    deployment.restart();
+    fs::write(deployment.servers[0].folder().join("done"), "").unwrap();
+    let end = first.end();
+    assert_eq!(end.code, Some(74), "{end:?}");
+    let next = end_of(&mut deployment.command(CRON, "echo completed"));
+    assert_eq!(next.stdout, "completed\n", "{end:?} {next:?}");
+    assert!(!end.stderr.contains("--hold-at-least"), "{end:?}");
+}
+
+#[test]
+fn a_job_that_an_outage_has_stopped_is_left_to_the_next_run() {
+    let [mutex, permit, sentinel] = MAIN_DEPLOYMENTS;
+    let cases = [
+        (mutex, false),
+        (mutex, true),
+        (permit, false),
+        (sentinel, false),
+    ];
+    thread::scope(|scope| {
+        for ((name, start), ignores_sigterm) in cases {
+            for has_persistence in [false, true] {
+                let play = move || {
+                    stop_and_repeat_job(start(CONFIGURATION), has_persistence, ignores_sigterm);
+                };
+                let name = format!(
+                    "{name}, persistence: {has_persistence}, ignores SIGTERM: {ignores_sigterm}"
+                );
+                let thread = thread::Builder::new().name(name);
+                thread.spawn_scoped(scope, play).unwrap();
+            }
+        }
     });
 }
 

@@ -211,9 +211,9 @@ fn messages_abbreviate_a_long_name_in_the_same_way_as_the_library() {
             let mut run = with_lock(&server, options);
             end_of(run.arg(&name).args(command.split_whitespace()))
         };
-        let invalid = with("--hold-at-least 99999d KEY -- true").stderr;
+        let invalid = with("--grace 99999d KEY -- true").stderr;
         let (_, message) = invalid.split_once("with_lock: lock ").unwrap();
-        let (quoted, _) = message.split_once(": --hold-at-least").unwrap();
+        let (quoted, _) = message.split_once(": --ttl must").unwrap();
         assert_eq!(quoted.contains(&name), name.len() <= 1024);
 
         let mut ends = vec![

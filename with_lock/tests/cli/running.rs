@@ -149,6 +149,21 @@ fn hold_at_least_keeps_the_lock_after_the_command_exits() {
 }
 
 #[test]
+fn hold_at_least_also_applies_after_max_hold_and_if_the_command_fails_or_cannot_start() {
+    let server = Server::start();
+    for (key, rest, status) in [
+        ("slow", "--max-hold 10ms -- sleep 60", 74),
+        ("failed", "-- false", 1),
+        ("missing", "-- /nowhere", 127),
+    ] {
+        let line = format!("--hold-at-least 1h {key} {rest}");
+        let end = end_of(&mut with_lock(&server, &line));
+        assert_eq!(end.code, Some(status), "{end:?}");
+        assert!(ask::<i64>(&server, &format!("TTL {key}")) > 3000, "{key}");
+    }
+}
+
+#[test]
 fn a_leftover_background_process_does_not_hold_the_lock() {
     let server = Server::start();
     let end = run(&server, "job", "sleep 60 >/dev/null 2>&1 & echo $!");

@@ -35,6 +35,8 @@ fn the_options_of_flock_and_durations_with_several_units_are_understood() {
         "the key should expire in about 90 minutes, not in {left} s"
     );
     check(&run(&server, "--max-hold 0 job", "true"), 64, "zero");
+    let forever = run(&server, "--hold-at-least 99999d job", "true");
+    check(&forever, 64, "at most 100 years");
 }
 
 #[test]
@@ -284,8 +286,8 @@ fn errors_mention_options_rather_than_rust_functions() {
         77,
         "leave out --cluster",
     );
-    let forever = run(&server, "--hold-at-least 99999d job", "true");
-    check(&forever, 64, "--hold-at-least must");
+    let forever = run(&server, "--ttl 99999d job", "true");
+    check(&forever, 64, "--ttl must");
     if cfg!(feature = "tls") {
         let url = format!("rediss://127.0.0.1:{}/?ssl_ca_certs=ca.pem", server.port);
         check(
