@@ -3,7 +3,8 @@
 //!
 //! By default, other runs only wait 2 s for a server that has just started, which is less than
 //! `--grace`. We do not wait, so we get there first. The job is still terminated, because we cannot
-//! know that the lock had no other holder in between.
+//! know that the lock had no other holder in between. A snapshot can also bring back the key of an
+//! earlier holder, in which case we are the first to queue for it.
 //!
 //! A key that an operator has released looks just like one that a restart has lost, but must stay
 //! free. We tell them apart by the library's report of a new server.
@@ -49,9 +50,10 @@ impl<'a> Cover<'a> {
     /// Takes the lock again after each restart that loses it, until this future is dropped.
     pub(crate) async fn keep(&mut self, guard: &LockGuard) -> Infallible {
         while self.is_lost_in_restart(guard).await
-            && let Some(held) = self.take_again().await
+            && let Some(lock) = self.lock_without_grace()
+            && let Ok(taken) = lock.lock().await
         {
-            self.held = Some(held);
+            self.held = Some((lock, taken));
         }
         pending().await
     }
@@ -72,19 +74,19 @@ impl<'a> Cover<'a> {
     pub(crate) async fn restore_hold(&mut self, end: Instant) -> Option<()> {
         let report = timeout(REPORT_DELAY, self.new_servers.changed());
         report.await.ok()?.ok()?;
-        let (_, guard) = self.take_again().await?;
+        // Waiting for another holder would delay the exit.
+        let guard = self.lock_without_grace()?.try_lock().await.ok()??;
         guard.unlock_after(end - Instant::now()).await.ok()
     }
 
-    /// Takes the lock without waiting for a new server, unless another run already has it.
-    async fn take_again(&self) -> Option<(Lock, LockGuard)> {
+    /// Returns the lock on a locker that does not wait for a new server, if we may use one.
+    fn lock_without_grace(&self) -> Option<Lock> {
         // An explicit grace period either outlasts the job, or is turned off. Neither may be bypassed.
         if self.run.restart_grace().is_some() {
             return None;
         }
         let locker = self.run.redis.locker_without_grace(self.client).ok()?;
-        let lock = self.run.lock(&locker).hold_at_least(Duration::ZERO);
-        lock.try_lock().await.ok()?.map(|guard| (lock, guard))
+        Some(self.run.lock(&locker))
     }
 
     /// Waits until our latest guard is lost, and returns whether a restart was the cause.
@@ -108,7 +110,7 @@ impl<'a> Cover<'a> {
             }
             self.new_servers = reports;
             if let Some(reason) = guard.lost_reason() {
-                return reason == LostReason::Removed;
+                return matches!(reason, LostReason::Removed | LostReason::Stolen);
             }
         }
     }

@@ -8,7 +8,7 @@ use testkit::{
     Cluster, ClusterOptions, Launch, MASTER, Proxy, Sentinels, Server, bare, eventually_blocking,
 };
 
-use crate::common::{Running, ask, end_of, lives, with_lock};
+use crate::common::{Running, ask, end_of, eventually_waiting, lives, with_lock};
 
 /// Servers only save on request, and `ann` may not run `INFO`.
 const CONFIGURATION: &str =
@@ -358,5 +358,31 @@ fn p1_after_loading_an_old_snapshot_the_job_cleans_up_under_the_lock() {
         let is_repaired = deployment.servers.len() > 1 && end.code == Some(0);
         assert!(end.code == Some(74) || is_repaired, "{end:?}");
         rival.code == Some(75)
+    });
+}
+
+#[test]
+fn p1_the_job_cleans_up_under_the_lock_if_the_snapshot_has_the_previous_holder() {
+    for_each_of(&MAIN_DEPLOYMENTS, CONFIGURATION, |mut deployment| {
+        // The job ignores `SIGTERM`, and runs until its stdin is closed.
+        let start = |options| {
+            let mut command = deployment.command(options, "trap '' TERM; echo in; cat");
+            Running::start(command.stdin(Stdio::piped()))
+        };
+        let mut previous = start("--ttl 5s --grace 0 --restart-grace 0");
+        assert_eq!(previous.line(), "in");
+        let mut first = start("--grace 1h");
+        eventually_waiting(&deployment.servers[0], "job", 1);
+        deployment.servers.iter().for_each(Server::save);
+        previous.end();
+        assert_eq!(first.line(), "in");
+        deployment.crash();
+        // The previous holder's key expires during this wait.
+        let rival = deployment.start_rival("--wait 6s", "echo overlap");
+        deployment.restart();
+        let rival = rival.end();
+        let end = first.end();
+        assert_eq!(end.code, Some(74), "{end:?}");
+        rival.stdout.is_empty()
     });
 }

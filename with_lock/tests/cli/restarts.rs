@@ -1,12 +1,13 @@
 //! Redis restarts without the key, so the job has to clean up while other runs want the lock.
 
 use std::fs;
+use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
 
 use testkit::{Server, bare, eventually_blocking};
 
-use crate::common::{KINDS, Running, end_of, keys_left, run, with_lock};
+use crate::common::{KINDS, Running, end_of, eventually_waiting, keys_left, run, with_lock};
 
 /// Keeps cleaning up after `SIGTERM` until the file `done` exists.
 const JOB: &str = "trap 'echo asked' TERM; echo in; until [ -e done ]; do sleep 0.02; done";
@@ -20,7 +21,10 @@ struct Scene {
 
 impl Scene {
     fn start(options: &str) -> Self {
-        let server = Server::start();
+        Self::on(Server::start(), options)
+    }
+
+    fn on(server: Server, options: &str) -> Self {
         let mut command = with_lock(&server, &format!("--grace 1h {options} job -c"));
         command.env("REDIS_URL", bare(server.url()));
         let mut running = Running::start(command.arg(JOB).current_dir(server.folder()));
@@ -98,6 +102,39 @@ fn p1_restarts_during_the_clean_up_do_not_free_the_lock() {
         scene.server.restart();
         scene.assert_excludes_others(kind);
     });
+}
+
+#[test]
+fn a_run_does_not_outstay_its_job_to_wait_for_a_key_from_the_snapshot() {
+    for_each_kind(|kind| {
+        let server = Server::start();
+        run(&server, &format!("{kind} --hold-at-least 1h job"), "true");
+        server.save();
+        end_of(&mut with_lock(&server, "release --force job"));
+        let mut scene = Scene::on(server, kind);
+        scene.server.restart();
+        scene.until_cleaning_up();
+        eventually_waiting(&scene.server, "job", 1);
+        fs::write(scene.server.folder().join("done"), "").unwrap();
+        let end = scene.running.end();
+        assert_eq!(end.code, Some(74), "{end:?}");
+        eventually_waiting(&scene.server, "job", 0);
+        assert!(scene.server.exists("job"));
+    });
+}
+
+#[test]
+fn the_lock_is_not_taken_again_after_a_forced_release_has_passed_it_on() {
+    let mut scene = Scene::start("");
+    let mut command = with_lock(&scene.server, "job -c");
+    let mut next = Running::start(command.arg("echo in; cat").stdin(Stdio::piped()));
+    eventually_waiting(&scene.server, "job", 1);
+    scene.force_release();
+    scene.until_cleaning_up();
+    assert_eq!(next.line(), "in");
+    let counter = scene.fencing_counter();
+    assert_eq!(next.end().code, Some(0));
+    scene.assert_not_taken_since(counter.as_deref());
 }
 
 #[test]
