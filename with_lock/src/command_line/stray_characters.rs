@@ -23,19 +23,27 @@ pub(crate) fn describe_flaw(text: &str) -> Option<&'static str> {
 
 /// Describes the stray characters that an env file can add to a key.
 pub(crate) fn describe_key_flaw(key: &str) -> Option<&'static str> {
-    let spaced = key.replace(char::is_whitespace, " ");
     if key.contains('\r') {
         Some("has a carriage return")
     } else if key.trim() != key {
         Some("has whitespace around it")
-    } else if spaced.contains(" #") || spaced.contains("# ") {
-        // systemd and Docker keep the comment in `JOB=report # nightly`, whereas a shell drops it.
-        Some("has whitespace next to #")
+    } else if has_comment(key) {
+        Some("has a # comment")
     } else {
         // An env file does not put a line feed in the middle of a value.
         let flaw = describe_flaw(&key.replace('\n', ""));
         flaw.or(has_quoted_part(key).then_some("has quotes around a part of it"))
     }
+}
+
+/// Returns whether `key` looks like the value of `JOB=report # nightly`. systemd and Docker keep that
+/// comment, whereas a shell drops it. A number, as in `PR #123`, is usually part of the name.
+fn has_comment(key: &str) -> bool {
+    let mut words = key.split(char::is_whitespace).skip(1);
+    words.any(|word| {
+        word.strip_prefix('#')
+            .is_some_and(|rest| !rest.starts_with(char::is_numeric))
+    })
 }
 
 /// Returns whether `key` looks like `lock:$JOB` or `lock:{$JOB}` with quotes left in `JOB`. An

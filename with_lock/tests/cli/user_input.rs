@@ -389,9 +389,11 @@ fn p1_a_run_refuses_a_key_that_an_env_file_has_damaged() {
         (" job", "has whitespace around it"),
         ("job\t", "has whitespace around it"),
         ("job\n", "has whitespace around it"),
-        ("lock:report # nightly", "has whitespace next to #"),
-        ("lock:report\t#nightly:42", "has whitespace next to #"),
-        ("lock:issue#7# nightly", "has whitespace next to #"),
+        ("lock:report # nightly", "has a # comment"),
+        ("lock:report\t#nightly:42", "has a # comment"),
+        ("lock:report # 2 a day", "has a # comment"),
+        ("lock:report #", "has a # comment"),
+        ("PR #123 # nightly", "has a # comment"),
     ] {
         let option = format!("--key={key}");
         for word in [key, &option] {
@@ -408,6 +410,9 @@ fn p1_a_run_refuses_a_key_that_an_env_file_has_damaged() {
         "nightly job",
         "lock:issue#7",
         "nightly job#7",
+        "Episode #12.mkv",
+        "PR #123",
+        "C# client",
         "o'brien",
         "say \"when\"",
         r#"lock:{"a":"b","c":1}"#,
