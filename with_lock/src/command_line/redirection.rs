@@ -3,19 +3,26 @@
 //! dash reads that as `job & >log`. It starts the job in the background and exits with 0, so the lock
 //! is released while the job is running.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::exit::{Failure, USAGE};
 
+const SHELLS: [&str; 2] = ["sh", "dash"];
+/// Programs that run the command in their arguments on this host.
+const WRAPPERS: [&str; 9] = [
+    "env", "flock", "ionice", "nice", "nohup", "setsid", "stdbuf", "sudo", "timeout",
+];
+/// Programs that run it on another host or in a container, whose shell we cannot ask.
+const REMOTE: [&str; 4] = ["docker", "kubectl", "podman", "ssh"];
+
 /// Fails if `command` passes a line to a shell that would misread it. `SIGCHLD` must not be ignored.
 pub(crate) fn check(command: &[OsString]) -> Result<(), Failure> {
     // If the shell cannot be started, running the command reports that.
-    if let [program, arguments @ ..] = command
+    if let Some([program, arguments @ ..]) = shell_command(command)
         && let shell = Path::new(program)
-        && (shell.ends_with("sh") || shell.ends_with("dash"))
         && let Some(line) = line_in(arguments)
         && is_misread(shell, &line).unwrap_or(false)
     {
@@ -27,6 +34,24 @@ pub(crate) fn check(command: &[OsString]) -> Result<(), Failure> {
         return Err(Failure::new(USAGE, message));
     }
     Ok(())
+}
+
+/// Returns the part of `command` that starts with the shell that it runs. Each wrapper has its own
+/// options, so this takes the first shell among the arguments instead of parsing them.
+fn shell_command(command: &[OsString]) -> Option<&[OsString]> {
+    let mut start = 0;
+    if is_one_of(command.first()?, &WRAPPERS) {
+        start = command.iter().position(|word| {
+            // An assignment such as `SHELL=/bin/sh` is not a program.
+            !word.as_encoded_bytes().contains(&b'=')
+                && (is_one_of(word, &SHELLS) || is_one_of(word, &REMOTE))
+        })?;
+    }
+    is_one_of(&command[start], &SHELLS).then(|| &command[start..])
+}
+
+fn is_one_of(program: &OsStr, names: &[&str]) -> bool {
+    names.iter().any(|name| Path::new(program).ends_with(name))
 }
 
 /// Returns the line that a shell would run. That is its first operand, if `c` is among its options.

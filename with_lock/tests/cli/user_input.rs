@@ -473,6 +473,9 @@ fn p1_a_shell_that_the_command_names_is_asked_about_its_line() {
                 mkdir is_$shell && ln -s \"$(command -v $shell)\" is_$shell/sh; done";
     assert_eq!(end_of(&mut shell(&server, link)).code, Some(0));
     fs::write(server.folder().join("script"), "").unwrap();
+    for program in ["ssh", "docker", "podman", "kubectl", "sudo"] {
+        write_script(&server.folder().join(program), "#!/bin/sh\n");
+    }
     let end_with = |command: &str, line: &str| {
         let mut command = with_lock(&server, &format!("job -- {command}"));
         end_of(command.arg(line).current_dir(server.folder()))
@@ -486,6 +489,17 @@ fn p1_a_shell_that_the_command_names_is_asked_about_its_line() {
         "dash -e +x -c --",
         "dash -eo nounset -c",
         "dash -co nounset",
+        "timeout 1h is_dash/sh -c",
+        "timeout -k 5 1h dash -ec",
+        "/usr/bin/env dash -c",
+        "env SHELL=/bin/sh GIT_SSH=/usr/bin/ssh dash -c",
+        "nice -n 19 ionice -c 3 dash -c",
+        "ionice -c 3 dash -c",
+        "nohup dash -c",
+        "stdbuf -oL dash -c",
+        "flock file dash -c",
+        "setsid -w dash -c",
+        "./sudo -u ann dash -c",
     ] {
         let end = end_with(command, "echo ran &>log");
         assert_eq!(end.stdout, "", "{command}");
@@ -500,6 +514,14 @@ fn p1_a_shell_that_the_command_names_is_asked_about_its_line() {
         ("dash script -c", "echo ran &>log"),
         ("dash -o noclobber script", "echo ran &>log"),
         ("echo dash -c", "echo ran &>log"),
+        ("env bash -c", "echo ran &>log"),
+        ("env dash -c", "echo '&>'"),
+        ("env is_bash/sh -c true dash -c", "echo ran &>log"),
+        // These programs would start another machine's or container's shell.
+        ("env ./ssh host dash -c", "echo ran &>log"),
+        ("env ./docker exec app dash -c", "echo ran &>log"),
+        ("env ./podman exec app dash -c", "echo ran &>log"),
+        ("env ./kubectl exec app -- dash -c", "echo ran &>log"),
     ] {
         let end = end_with(command, line);
         assert_eq!((end.code, &*end.stderr), (Some(0), ""), "{command}");
