@@ -1,10 +1,10 @@
-//! `docs/with_lock.md` agrees with `--help`, and its systemd unit does what it says.
+//! `docs/with_lock.md` agrees with `--help`, and the guide's examples do what it says.
 
 use std::collections::BTreeSet;
 
-use testkit::Server;
+use testkit::{Proxy, Server, bare};
 
-use crate::common::{end_of, with_lock};
+use crate::common::{Running, end_of, with_lock};
 
 const PAGE: &str = include_str!("../../../docs/with_lock.md");
 
@@ -118,4 +118,22 @@ fn the_documented_unit_reports_a_skipped_run_and_can_be_rerun_early() {
     let release = arguments_after("/etc/nightly.env /usr/local/bin/with_lock ");
     assert_eq!(end_of(&mut with_lock(&server, release)).code, Some(0));
     assert_eq!(start("true").code, Some(0));
+}
+
+#[test]
+fn the_documented_restart_grace_lets_a_job_that_is_cut_off_clean_up() {
+    let page = include_str!("../../../docs/quorum.md");
+    let (_, rest) = page.split_once("?restart_grace=").unwrap();
+    let value = rest.lines().next().unwrap();
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    // A long uptime saves the wait for the grace period.
+    let script = "return (redis.call('INFO'):gsub('uptime_in_seconds:', '%01000'))";
+    link.replace("INFO", &["EVAL", script, "0"]);
+    let url = format!("{}?restart_grace={value}", bare(link.url()));
+    let job = "trap 'sleep 1; echo tidy; exit' TERM; echo in; sleep 60 & wait";
+    let mut running = Running::start(with_lock(&server, "job -c").arg(job).env("REDIS_URL", url));
+    assert_eq!(running.line(), "in");
+    link.hold();
+    assert_eq!(running.line(), "tidy");
 }

@@ -9,15 +9,15 @@ use testkit::{Cluster, MASTER, Proxy, Sentinels, Server, report_skip};
 use tokio::time::sleep;
 
 use crate::day::operator::{Operator, until};
-use crate::day::setup::{Setup, TTL};
+use crate::day::setup::{RESTART_GRACE, Setup};
 use crate::day::stats::Cost;
 use crate::day::work::{FIRST_SLOTS, SLOTS_EACH};
 
 /// How long writes are paused on a master before a failover, in milliseconds. The pause lasts until
 /// its replicas have stopped following it.
 const WRITE_PAUSE: &str = "5000";
-/// The restart grace period lasts up to 2 s longer than the TTL.
-const GRACE: Duration = Duration::from_secs(TTL.as_secs() + 2);
+/// The restart grace period lasts up to 1 % and 2 s longer than the setting.
+const GRACE: Duration = Duration::from_secs(RESTART_GRACE.as_secs() + 3);
 const PAUSED: &str = "the old master accepts no writes during the failover";
 /// The client types to disconnect from the old master. With RESP3, a locker counts as a subscriber.
 const KILLED_CLIENT_TYPES: [&str; 2] = ["normal", "pubsub"];

@@ -8,6 +8,8 @@ use redlease::{Builder, Locker};
 
 /// The default TTL, which the setups are designed for.
 pub const TTL: Duration = Duration::from_secs(10);
+/// The `restart_grace` that the guide recommends, which also covers the default lease of `with_lock`.
+pub const RESTART_GRACE: Duration = Duration::from_secs(15);
 
 const COMMON_SETTING: &str = "maxmemory-policy noeviction";
 const AOF_SETTINGS: [&str; 2] = ["appendonly yes", "appendfsync always"];
@@ -63,7 +65,7 @@ impl Setup {
     pub fn builder(self) -> Builder {
         match self {
             Self::Persistent => Locker::builder(),
-            Self::Volatile | Self::Quorum => Locker::builder().restart_grace(TTL),
+            Self::Volatile | Self::Quorum => Locker::builder().restart_grace(RESTART_GRACE),
             Self::Sentinel | Self::OneAddress | Self::Cluster => {
                 Locker::builder().wait_for_replicas(1)
             }
@@ -121,8 +123,9 @@ mod tests {
             let text = text.replace('\n', " ");
             let builder = if text.contains("wait_for_replicas=1` to the URL") {
                 Locker::builder().wait_for_replicas(1)
-            } else if text.contains("`restart_grace` to your longest TTL") {
-                Locker::builder().restart_grace(TTL)
+            } else if text.contains("`restart_grace` to your [longest lease]") {
+                assert!(text.contains(&format!(" {} s", RESTART_GRACE.as_secs())));
+                Locker::builder().restart_grace(RESTART_GRACE)
             } else {
                 Locker::builder()
             };

@@ -127,8 +127,8 @@ impl Cost {
             Self::Restart => 3 + 4,
             // A pause plus a TTL.
             Self::FreshLeases => 3 + 10,
-            // One second of downtime, a grace period of up to 12 s, and a waiter's next attempt.
-            Self::AllLeases => 1 + 12 + 1,
+            // One second of downtime, a grace period of up to 18 s, and a waiter's next attempt.
+            Self::AllLeases => 1 + 18 + 1,
         };
         seconds * 1000 * MS
     }
@@ -165,7 +165,7 @@ impl StepStats {
         let may_be_lost = |commit: &&Commit| match self.step.cost {
             Cost::Pause | Cost::Restart => false,
             Cost::FreshLeases => true,
-            // The grace period lasts a TTL, so any later commit was made after the restart.
+            // The grace period lasts longer than a TTL, so any later commit was made after the restart.
             Cost::AllLeases => commit.at < self.step.from + TTL.as_nanos() as u64,
         };
         let lost = self.lost_commits().filter(|one| !may_be_lost(one));
