@@ -4,7 +4,7 @@
 //! call returns an error, so the operator only finds out through the events and the metric that are
 //! derived from this record.
 //!
-//! The record also steers a quorum's voting. Once a majority has replied, a round may skip a server
+//! The record also steers a quorum's voting. Once a majority has replied, a ballot may skip a server
 //! that [has just failed](ServerHealth::has_just_failed), and a call that yields asks again if that
 //! server recovers. Changing what counts as a failure therefore affects `quorum/split_vote.rs`.
 //!

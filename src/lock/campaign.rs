@@ -33,7 +33,7 @@ use crate::util::panic::catch_panic;
 /// The minimum time between the starts of two attempts, no matter how quickly terms end. This is
 /// also the delay after stepping down, which keeps a program that is about to exit from being
 /// re-elected.
-const MIN_ROUND: Duration = Duration::from_millis(100);
+const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_millis(100);
 /// The average delay before retrying after Redis returns a permanent error.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 /// How often a campaign logs that Redis is refusing its requests.
@@ -223,7 +223,7 @@ impl Lock {
     async fn run_candidacy(self, status: SharedStatus) {
         let refusal_warning = Throttle::every(REPORT_REFUSAL_EVERY);
         let error = loop {
-            let mut next_round = Instant::now() + MIN_ROUND;
+            let mut next_attempt = Instant::now() + MIN_ATTEMPT_INTERVAL;
             let acquisition = Acquisition::begin(self.kind);
             let outcome = self.acquire(Wait::Campaign).await;
             // Don't use a span, because it would call the subscriber on the watchdog's thread (D3).
@@ -231,7 +231,7 @@ impl Lock {
             match outcome {
                 Ok(Some(guard)) => {
                     if self.lead(guard, &status).await {
-                        next_round = Instant::now() + MIN_ROUND;
+                        next_attempt = Instant::now() + MIN_ATTEMPT_INTERVAL;
                     }
                 }
                 Ok(None) => unreachable!("an unbounded wait does not end"),
@@ -244,11 +244,11 @@ impl Lock {
                         self.report_refusal(&error);
                     }
                     status.replace(Status::Refused(error));
-                    next_round = now + jittered(PAUSE_AFTER_REFUSAL);
+                    next_attempt = now + jittered(PAUSE_AFTER_REFUSAL);
                 }
                 Err(error) => break error,
             }
-            sleep_until(next_round).await;
+            sleep_until(next_attempt).await;
             status.follow_unless_paused().await;
             if is_exiting() {
                 return pending().await;
@@ -272,7 +272,7 @@ impl Lock {
         let Some(previous) = previous.filter(|previous| !previous.guard.is_lost()) else {
             return false;
         };
-        // Start the next round in the queue. On a quorum, trying to acquire directly could win the
+        // Run for the next term in the queue. On a quorum, trying to acquire directly could win the
         // votes ahead of the nominated candidate.
         for held in &previous.guard.lock.leases {
             self.handle.table.mark_contended(&held.state);

@@ -1,4 +1,4 @@
-//! A split vote in which the release of a vote fails, after the round has skipped a failed server.
+//! A split vote in which the release of a vote fails, after the ballot has skipped a failed server.
 
 use super::*;
 
@@ -61,7 +61,7 @@ impl Scene {
     }
 
     /// Returns how many times the call has asked for votes.
-    fn rounds(&self) -> u32 {
+    fn ballots(&self) -> u32 {
         // The first request was for the other key.
         self.servers[1].acquires() - 1
     }
@@ -91,7 +91,7 @@ async fn p13_a_call_whose_time_is_up_asks_again_instead_of_failing() {
     for fault in [InjectedFault::Fail, InjectedFault::Hang] {
         let scene = Scene::new(fault).await;
         scene.acquire(Wait::Until(Instant::now())).await.unwrap();
-        assert!(scene.rounds() > 1, "{fault:?}");
+        assert!(scene.ballots() > 1, "{fault:?}");
     }
 }
 
@@ -102,7 +102,7 @@ async fn the_lock_is_reported_as_taken_if_the_second_attempt_fails() {
         scene.servers[server].always(Some(InjectedFault::Hang));
     }
     assert!(scene.acquire(Wait::TryOnce).await.unwrap().is_none());
-    assert_eq!(scene.rounds(), 2);
+    assert_eq!(scene.ballots(), 2);
 }
 
 /// The rival releases its vote, as it would if it had seen our first claim on a majority.

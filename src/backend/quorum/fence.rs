@@ -6,7 +6,7 @@
 //! already reserved it, and there is nothing more to do. Otherwise the largest token is written
 //! back.
 //!
-//! A vote that was kept from an earlier round also needs a write-back, which only succeeds if the
+//! A vote that was kept from an earlier ballot also needs a write-back, which only succeeds if the
 //! server still has our key. `force_release` may have deleted it in the meantime, and another claim
 //! may have won a majority that includes this server.
 //!
@@ -38,7 +38,7 @@ use crate::telemetry::events::event;
 
 impl Quorum {
     /// Combines the votes of a majority into one grant with a single fencing token. `new_voters`
-    /// are the servers that voted in the current round.
+    /// are the servers that voted in the current ballot.
     pub(super) async fn agree_on_token(
         &self,
         claim: &Arc<Claim>,

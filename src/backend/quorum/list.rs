@@ -64,7 +64,7 @@ impl Quorum {
     ///
     /// While one server is down, the others cannot form a majority for a lock that is in the middle
     /// of being acquired or released, which is nearly always the case for a busy lock. We therefore
-    /// keep asking until they agree, or until no value could have held the lock in every round.
+    /// keep asking until they agree, or until no value could have held the lock in every ballot.
     async fn holders_of(&self, name: &str, timeout: Duration) -> Result<Holders, Fault> {
         let key = Arc::new(Key::new("", name.to_owned()));
         let deadline = Instant::now() + timeout;

@@ -7,7 +7,7 @@
 //! # Protocol
 //!
 //! The value of a call that may give up soon carries its [`Rank`], and a server that refuses a vote
-//! reports the UUID of the value in its key. After a round without a majority:
+//! reports the UUID of the value in its key. After a ballot without a majority:
 //!
 //! * If another value has a majority, the lock is taken.
 //! * If our votes and those of later calls add up to a majority, we keep our votes and ask again.
@@ -18,7 +18,7 @@
 //! take the key again immediately after releasing it. For this reason, the earliest call asks once
 //! per round trip, and the pause keeps the others away until its next request has arrived.
 //!
-//! The first round does not wait for a server whose last request has failed, because our votes would
+//! The first ballot does not wait for a server whose last request has failed, because our votes would
 //! block the others in the meantime. That server may have recovered, though, and its reply may show
 //! that we should not have yielded. A call that yields therefore waits for the reply after it has
 //! released its votes, and asks again if one arrives. If a majority has voted for us by then, even
@@ -26,7 +26,7 @@
 //! keep coming back after each pause until some call has a majority, or we run out of time. A claim
 //! whose release fails cannot ask again (S4). It is *undecided*, and the call carries on once with a
 //! new claim, which assumes that the other calls with a rank have given up.
-//! [`lost_round`](super::lost_round) lists these cases in order.
+//! [`lost_ballot`](super::lost_ballot) lists these cases in order.
 //!
 //! A value without a rank counts as earlier than all others, so it is never waited for. This covers
 //! other libraries and the calls that keep waiting, which do not yield while nominated or once
@@ -42,7 +42,7 @@
 //! * A contender yields without checking that the earlier one goes on to win. All can therefore
 //!   fail if the earlier one is cancelled, crashes or cannot reach the same servers.
 //! * If the attempt after an undecided claim fails, the call reports the lock as taken.
-//! * New calls do not pause before their first round. The number of rounds that the earliest call
+//! * New calls do not pause before their first ballot. The number of ballots that the earliest call
 //!   needs therefore grows with the number of hosts that poll.
 //! * A holder keeps its rank. If its key is only on a minority of the servers that reply, a call
 //!   with an earlier rank mistakes it for a later contender. That call keeps its votes for
@@ -55,9 +55,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::quorum::claim_state::{ClaimState, state_of};
-use crate::backend::quorum::lost_round::{LostRound, NextStep, Recovery};
+use crate::backend::quorum::lost_ballot::{LostBallot, NextStep, Recovery};
 use crate::backend::quorum::majority::Stragglers;
-use crate::backend::quorum::nomination::FIRST_ROUND_DELAY;
+use crate::backend::quorum::nomination::FIRST_BALLOT_DELAY;
 use crate::backend::quorum::votes::Skipped;
 use crate::backend::quorum::{ACQUIRE_TTL_DIVISOR, Quorum};
 use crate::backend::timeout::pause_aware_timeout;
@@ -68,12 +68,12 @@ use crate::types::value::Rank;
 /// How long later calls get to release their votes. They may be waiting for a silent server, or for
 /// each other, so the limit is generous. It is only reached if such a call has crashed or stalled.
 const MAX_YIELD_TIME: Duration = Duration::from_secs(2);
-/// Over slow links, a number of rounds is the better limit. The votes can change hands once per
+/// Over slow links, a number of ballots is the better limit. The votes can change hands once per
 /// server.
-const MIN_ROUNDS_PER_SERVER: usize = 3;
-/// A round starts no sooner after the previous one than the age of the call divided by this. A new
+const MIN_BALLOTS_PER_SERVER: usize = 3;
+/// A ballot starts no sooner after the previous one than the age of the call divided by this. A new
 /// call therefore asks once per round trip, but one that waits for a crashed rival slows down.
-const ROUND_INTERVAL_DIVISOR: u32 = 40;
+const BALLOT_INTERVAL_DIVISOR: u32 = 40;
 
 impl Quorum {
     /// Asks for votes until the claim has a majority, or another call has one or takes precedence.
@@ -91,26 +91,26 @@ impl Quorum {
         let yields = |rank| our_rank.is_some_and(|ours| ours <= rank);
         let start = Instant::now();
         let give_up_at = start + MAX_YIELD_TIME.min(claim.ttl / ACQUIRE_TTL_DIVISOR);
-        let mut rounds = 0;
+        let mut ballots = 0;
         let mut skipped = Skipped::default();
         let mut recovery = Recovery::No;
         loop {
-            // Later rounds only ask servers that have just replied, and others may have yielded by
+            // Later ballots only ask servers that have just replied, and others may have yielded by
             // then.
-            let stragglers = match rounds {
+            let stragglers = match ballots {
                 0 => Stragglers::Skip,
                 _ => Stragglers::Await,
             };
             let began = Instant::now();
-            let round = self
-                .run_round(claim, fences, yields, stragglers, timeout)
+            let ballot = self
+                .run_ballot(claim, fences, yields, stragglers, timeout)
                 .await?;
             if stragglers == Stragglers::Skip {
-                skipped = round.skipped;
+                skipped = ballot.skipped;
             }
-            rounds += 1;
-            if let Attempt::Granted { .. } = round.attempt {
-                return Ok(round.attempt);
+            ballots += 1;
+            if let Attempt::Granted { .. } = ballot.attempt {
+                return Ok(ballot.attempt);
             }
             if state.has_ended() {
                 // We had a majority, but the write-back was refused. The lock may be free, so the
@@ -118,19 +118,19 @@ impl Quorum {
                 let what = "a vote was lost before the fencing token was written";
                 return Err(Fault::no_reply(&self.name, what));
             }
-            let has_time =
-                rounds < MIN_ROUNDS_PER_SERVER * self.servers.len() || Instant::now() < give_up_at;
-            if round.can_win && has_time {
-                let interval = FIRST_ROUND_DELAY.max(start.elapsed() / ROUND_INTERVAL_DIVISOR);
+            let has_time = ballots < MIN_BALLOTS_PER_SERVER * self.servers.len()
+                || Instant::now() < give_up_at;
+            if ballot.can_win && has_time {
+                let interval = FIRST_BALLOT_DELAY.max(start.elapsed() / BALLOT_INTERVAL_DIVISOR);
                 let delay = interval.saturating_sub(began.elapsed());
                 if !delay.is_zero() {
                     sleep(delay).await;
                 }
                 continue;
             }
-            let round_took = began.elapsed();
+            let ballot_took = began.elapsed();
             self.release_votes(claim, timeout).await;
-            recovery = if round.is_split && self.wait_for_recovery(state, &mut skipped).await {
+            recovery = if ballot.is_split && self.wait_for_recovery(state, &mut skipped).await {
                 Recovery::JustSeen
             } else if recovery.is_seen() {
                 Recovery::SeenEarlier
@@ -139,9 +139,9 @@ impl Quorum {
             } else {
                 Recovery::No
             };
-            let lost = LostRound {
-                is_split: round.is_split,
-                shows_rank: round.shows_rank,
+            let lost = LostBallot {
+                is_split: ballot.is_split,
+                shows_rank: ballot.shows_rank,
                 has_time,
                 has_ended: state.has_ended(),
                 has_late_vote: !state.votes().is_empty(),
@@ -149,11 +149,11 @@ impl Quorum {
                 replaces_undecided: state.replaces_undecided(),
                 recovery,
             };
-            let pause = || self.pause_after_yielding(round_took);
+            let pause = || self.pause_after_yielding(ballot_took);
             match lost.next_step() {
                 NextStep::AskNow => continue,
                 NextStep::AskAfterPause => {
-                    sleep(pause().max(start.elapsed() / ROUND_INTERVAL_DIVISOR)).await;
+                    sleep(pause().max(start.elapsed() / BALLOT_INTERVAL_DIVISOR)).await;
                     continue;
                 }
                 NextStep::ReportHolder => {}
@@ -163,7 +163,7 @@ impl Quorum {
                 }),
             }
             state.end();
-            return Ok(round.attempt);
+            return Ok(ballot.attempt);
         }
     }
 
@@ -182,12 +182,12 @@ impl Quorum {
     }
 
     /// Returns how long a call stays away from the servers after yielding, which is one round trip.
-    fn pause_after_yielding(&self, round_took: Duration) -> Duration {
+    fn pause_after_yielding(&self, ballot_took: Duration) -> Duration {
         let servers = self.servers.iter();
         let mut reply_times: Vec<_> = servers.map(|server| server.usual_reply_time()).collect();
         reply_times.sort_unstable();
-        // Either estimate of a round trip can be too long. The round may have waited for a silent
+        // Either estimate of a round trip can be too long. The ballot may have waited for a silent
         // server, and a new locker's usual reply times include the time it took to connect.
-        round_took.min(reply_times[self.majority - 1])
+        ballot_took.min(reply_times[self.majority - 1])
     }
 }

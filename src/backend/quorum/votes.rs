@@ -32,8 +32,8 @@ struct Refusal {
     holder: Option<Uuid>,
 }
 
-/// The outcome of one round of asking the servers for their votes.
-pub(super) struct Round {
+/// The outcome of one ballot, which asks all servers for their votes.
+pub(super) struct Ballot {
     pub(super) attempt: Attempt,
     /// Whether the replies show no value with a majority.
     pub(super) is_split: bool,
@@ -45,22 +45,22 @@ pub(super) struct Round {
     pub(super) skipped: Skipped,
 }
 
-/// The servers that a round did not wait for, because their last requests had failed.
+/// The servers that a ballot did not wait for, because their last requests had failed.
 #[derive(Default)]
 pub(super) struct Skipped {
     pub(super) members: Vec<usize>,
-    /// How much longer the round would have waited for them.
+    /// How much longer the ballot would have waited for them.
     pub(super) wait: Duration,
 }
 
-/// The replies of one round.
+/// The replies of one ballot.
 #[derive(Default)]
-struct Ballot {
+struct BallotBox {
     /// The claim's rank. Another value with this rank is an earlier claim of the same call.
     our_rank: Option<Rank>,
-    /// All of the claim's votes, including those from earlier rounds.
+    /// All of the claim's votes, including those from earlier ballots.
     votes: Vec<Vote>,
-    /// The servers that voted in this round.
+    /// The servers that voted in this ballot.
     new_voters: Vec<usize>,
     refusals: Vec<Refusal>,
     faults: Vec<Fault>,
@@ -69,7 +69,7 @@ struct Ballot {
     skipped: Skipped,
 }
 
-impl Ballot {
+impl BallotBox {
     /// Records a reply. Votes are recorded in the claim's state instead.
     fn add(&mut self, member: usize, reply: VoteReply) {
         if needs_repair(&reply) {
@@ -135,26 +135,26 @@ impl Quorum {
         fences: Fences,
         timeout: Duration,
     ) -> Result<Attempt, Fault> {
-        let round = self
-            .run_round(claim, fences, |_| false, Stragglers::Skip, timeout)
+        let ballot = self
+            .run_ballot(claim, fences, |_| false, Stragglers::Skip, timeout)
             .await?;
-        if round.is_split {
+        if ballot.is_split {
             state_of(claim).set_split_vote();
         }
-        Ok(round.attempt)
+        Ok(ballot.attempt)
     }
 
     /// Like [`request_votes`](Self::request_votes), but for a claim that may ask again. `yields`
     /// returns whether the contender with the given rank is expected to release its votes in favour
     /// of this claim.
-    pub(super) async fn run_round(
+    pub(super) async fn run_ballot(
         &self,
         claim: &Arc<Claim>,
         fences: Fences,
         yields: impl Fn(Rank) -> bool + Copy,
         stragglers: Stragglers,
         timeout: Duration,
-    ) -> Result<Round, Fault> {
+    ) -> Result<Ballot, Fault> {
         let state = state_of(claim);
         let mut requests = self.begin_attempts(claim, fences, timeout);
         let mut ballot = self
@@ -172,7 +172,7 @@ impl Quorum {
             let ttls = ballot.refusals.iter().map(|refusal| refusal.ttl);
             let ttl = nth_smallest_ttl(ttls.collect(), missing);
             let shows_rank = ballot.ranks().next().is_some();
-            return Ok(Round {
+            return Ok(Ballot {
                 attempt: Attempt::NotGranted { ttl, holder: None },
                 is_split: !ballot.shows_holder(self.majority),
                 can_win: ballot.expected_votes(self.majority, yields) >= self.majority,
@@ -200,7 +200,7 @@ impl Quorum {
         } else {
             state.end();
         }
-        Ok(Round {
+        Ok(Ballot {
             attempt: attempt?,
             is_split: false,
             can_win: false,
@@ -292,12 +292,12 @@ impl Quorum {
         yields: impl Fn(Rank) -> bool + Copy,
         stragglers: Stragglers,
         timeout: Duration,
-    ) -> Ballot {
+    ) -> BallotBox {
         let state = state_of(claim);
-        let mut ballot = Ballot {
+        let mut ballot = BallotBox {
             our_rank: Rank::of(claim.value.as_bytes()),
             votes: state.votes(),
-            ..Ballot::default()
+            ..BallotBox::default()
         };
         let start = Instant::now();
         let mut deadline = start + timeout * 2;

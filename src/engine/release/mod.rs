@@ -8,12 +8,12 @@
 //! | `on_drop.rs` | `OwnedLock::drop` | removes the lease from the lock table, so that it is no longer renewed |
 //! | | [`Release::queue_for_watchdog`] | passes the release to `enqueue`, after which the drop returns |
 //! | `sender.rs` | [`LockerCore::enqueue`] | appends it to the release queue and starts `send_queued` |
-//! | | `send_queued` | drains the queue in rounds, on the watchdog's thread |
-//! | | `send_with_retries` | sends a round, and retries until the keys have expired |
+//! | | `send_queued` | drains the queue in waves, on the watchdog's thread |
+//! | | `send_with_retries` | sends a wave, and retries until the keys have expired |
 //! | this file | [`Release::send`] | makes one attempt, using `Backend::release` |
 //! | `backend/redis/server/operations/release.rs` | `release_one` | runs `release.lua`, which deletes the key if it has our value |
 //!
-//! If a round contains several mutexes, they are sent together using `release_many` and
+//! If a wave contains several mutexes, they are sent together using `release_many` and
 //! `batch.lua`.
 //!
 //! # Who sends a release

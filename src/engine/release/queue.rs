@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! * **Q1** Releases never crowd out deadlines and renewals (D4). The sender yields after every
-//!   [`MAX_PER_ROUND`] releases and has at most [`MAX_IN_FLIGHT`] in flight. Retries are
+//!   [`MAX_PER_WAVE`] releases and has at most [`MAX_IN_FLIGHT`] in flight. Retries are
 //!   rate-limited.
 //! * **Q2** The queue drains whether or not Redis replies, so a server that is down does not block
 //!   releases or acquisitions on the other servers in a cluster.
@@ -33,11 +33,11 @@ use crate::util::wait_group::{WaitGroup, WaitGuard};
 
 /// How many releases the sender sends, and how many callers it admits, before yielding to other
 /// tasks.
-const MAX_PER_ROUND: usize = MAX_KEYS_PER_REQUEST;
+const MAX_PER_WAVE: usize = MAX_KEYS_PER_REQUEST;
 /// The maximum number of releases that can be ahead of a renewal on the connection to a responsive
 /// server.
 const MAX_IN_FLIGHT: usize = 1024;
-/// At most [`MAX_PER_ROUND`] releases are retried per interval.
+/// At most [`MAX_PER_WAVE`] releases are retried per interval.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Acquisitions wait while at least this many releases are queued.
 const MAX_QUEUED: usize = 512;
@@ -63,7 +63,7 @@ impl ReleaseQueue {
         Self {
             state: Mutex::default(),
             in_flight: InFlight::new(MAX_IN_FLIGHT),
-            retries: Semaphore::new(MAX_PER_ROUND),
+            retries: Semaphore::new(MAX_PER_WAVE),
         }
     }
 
@@ -86,7 +86,7 @@ impl ReleaseQueue {
 
     /// Takes the next releases, and admits the next callers if there is room for them. Returns
     /// `None` if there are no releases and no callers, in which case the sender must stop.
-    pub(super) fn next_round(&self) -> Option<Vec<PendingRelease>> {
+    pub(super) fn next_wave(&self) -> Option<Vec<PendingRelease>> {
         let mut state = self.state.lock();
         if state.releases.is_empty() && state.callers.is_empty() {
             state.has_sender = false;
@@ -95,11 +95,11 @@ impl ReleaseQueue {
             state.callers.shrink_to_fit();
             return None;
         }
-        let count = state.releases.len().min(MAX_PER_ROUND);
+        let count = state.releases.len().min(MAX_PER_WAVE);
         let releases = state.releases.drain(..count).collect();
         let mut callers = Vec::new();
         while state.releases.len() < MAX_QUEUED
-            && callers.len() < MAX_PER_ROUND
+            && callers.len() < MAX_PER_WAVE
             && let Some(caller) = state.callers.pop_front()
         {
             if !caller.is_closed() {

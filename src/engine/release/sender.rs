@@ -1,6 +1,6 @@
 //! The *sender*, which is the watchdog task that drains the release queue.
 //!
-//! The sender takes releases in rounds, and the store packs each round into as few requests as it
+//! The sender takes releases in waves, and the store packs each wave into as few requests as it
 //! can. The next local task may ask for the key after the reply or the first failure. A failed
 //! release is retried until the TTL expires.
 
@@ -83,13 +83,13 @@ impl LockerCore {
     /// Runs the sender. Returns when no releases are queued and no callers are waiting.
     async fn send_queued(self: &Arc<Self>) {
         loop {
-            // Yield before the first round too. A blocking call that follows a drop runs on this
+            // Yield before the first wave too. A blocking call that follows a drop runs on this
             // thread, and this gives it a chance to pipeline the release.
             yield_now().await;
-            let Some(round) = self.release_queue.next_round() else {
+            let Some(wave) = self.release_queue.next_wave() else {
                 return;
             };
-            for release in self.partition_round(round) {
+            for release in self.partition_wave(wave) {
                 if release.action().is_none() {
                     continue;
                 }
@@ -105,11 +105,11 @@ impl LockerCore {
         }
     }
 
-    /// Returns the releases of a round that should be sent now, grouped by [`Action`].
-    fn partition_round(self: &Arc<Self>, round: Vec<PendingRelease>) -> [Release; 2] {
+    /// Returns the releases of a wave that should be sent now, grouped by [`Action`].
+    fn partition_wave(self: &Arc<Self>, wave: Vec<PendingRelease>) -> [Release; 2] {
         let (mut releases, mut leaves) = (SmallVec::new(), SmallVec::new());
         let mut deferred = Vec::new();
-        for mut release in round {
+        for mut release in wave {
             if release.action == Action::Leave {
                 leaves.push(release);
                 continue;
@@ -148,7 +148,7 @@ impl LockerCore {
     ) {
         let began = Instant::now();
         let in_flight = &self.release_queue.in_flight;
-        // A round may span several servers. Return permits as the replies arrive, so that one hung
+        // A wave may span several servers. Return permits as the replies arrive, so that one hung
         // server does not hold the permits of the others (Q2).
         let permits = Mutex::new(Some(permits));
         let attempt = release.send(|| {
@@ -190,5 +190,5 @@ impl LockerCore {
 }
 
 fn claim_count(release: &Release) -> u32 {
-    u32::try_from(release.claims().len()).expect("a round is small")
+    u32::try_from(release.claims().len()).expect("a wave is small")
 }

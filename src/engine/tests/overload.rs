@@ -8,7 +8,7 @@ use tokio::time::advance;
 use super::*;
 
 const BACKLOG: u32 = 5_000;
-/// Far fewer than the pile, and more than a few rounds of the sender.
+/// Far fewer than the pile, and more than a few waves of the sender.
 const FEW: u32 = 1_000;
 /// How long before the next renewal or deadline the pile of releases is created.
 const SOON: Duration = Duration::from_millis(30);

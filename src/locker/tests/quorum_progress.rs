@@ -19,8 +19,8 @@ use crate::types::kind::Kind;
 const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// A generated case is measured for at least this many rounds.
-const ROUNDS: u32 = 8;
+/// A generated case is measured for at least this many rotations.
+const ROTATIONS: u32 = 8;
 
 const NEAR: Distances = [0; 3];
 const FAR_FROM_QUEUE: Distances = [40, 0, 0];
@@ -89,7 +89,7 @@ async fn p11_the_first_waiter_does_not_take_the_votes_of_a_nominee() {
             all[1..]
                 .iter()
                 .all(|it| it.turns > 0 && it.most_turns_missed <= 3),
-            "P11: each worker must get a turn in each round: {all:?}"
+            "P11: each worker must get a turn in each rotation: {all:?}"
         );
     }
 }
@@ -367,7 +367,7 @@ struct Case {
     ttl: Duration,
     has_pushes: bool,
     /// The longest time in which each process has one turn.
-    round: Duration,
+    rotation: Duration,
 }
 
 impl Case {
@@ -376,10 +376,10 @@ impl Case {
         let holds = (0..random.usize(2..5))
             .map(|_| random.choice([10, 30, 100, 200, 500, 4000]).unwrap() * MILLISECOND);
         let holds = Vec::from_iter(holds);
-        let round: Duration = holds.iter().map(|hold| *hold + SECOND / 5).sum();
+        let rotation: Duration = holds.iter().map(|hold| *hold + SECOND / 5).sum();
         let process = |work| {
             let limits = [Limit::Wait, Limit::TryLockFor, Limit::Timeout];
-            let limit = random.choice(limits).unwrap()(2 * round);
+            let limit = random.choice(limits).unwrap()(2 * rotation);
             let (calls, limit) = match random.u32(..4) {
                 0 => (Calls::PerSecond(random.u32(5..30)), limit),
                 1 => (Calls::Loops(random.u32(1..4)), limit),
@@ -394,7 +394,7 @@ impl Case {
                 .choice([SECOND, 2 * SECOND, 10 * SECOND, DAY])
                 .unwrap(),
             has_pushes: random.u32(..4) > 0,
-            round,
+            rotation,
         }
     }
 
@@ -405,12 +405,13 @@ impl Case {
         for &(distances, behaviour) in &self.processes {
             load.start(network.lock_at(distances).ttl(self.ttl), behaviour);
         }
-        sleep(2 * self.round).await;
+        sleep(2 * self.rotation).await;
         if let Some(server) = frozen {
             network.freeze(server);
         }
-        sleep(5 * SECOND + self.round).await;
-        load.measure_for(10 * SECOND + ROUNDS * self.round).await
+        sleep(5 * SECOND + self.rotation).await;
+        load.measure_for(10 * SECOND + ROTATIONS * self.rotation)
+            .await
     }
 }
 
@@ -419,7 +420,7 @@ fn assert_half_of_each_rivals_turns(case: &Case, frozen: Option<usize>) {
     for counts in &all {
         let most = *counts.turns_waited_for.iter().max().unwrap();
         assert!(
-            counts.turns >= ROUNDS / 2 && 2 * counts.turns >= most,
+            counts.turns >= ROTATIONS / 2 && 2 * counts.turns >= most,
             "P11: each process must get half as many turns as each rival: {case:?}, {all:?}"
         );
     }
@@ -447,7 +448,7 @@ fn p11_every_process_gets_turns_while_the_queue_server_is_frozen() {
     for case in seeds(6).map(Case::new) {
         let all = case.measure(Some(0));
         assert!(
-            all.iter().all(|counts| counts.turns >= ROUNDS / 2),
+            all.iter().all(|counts| counts.turns >= ROTATIONS / 2),
             "P11: each process must get turns: {case:?}, {all:?}"
         );
     }

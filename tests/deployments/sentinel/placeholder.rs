@@ -111,7 +111,7 @@ async fn p1_a_placeholder_does_not_send_a_locker_back_to_a_replaced_master() {
     links[0].answer("SENTINEL", "ERR not now");
     let connections = links[0].accepted();
     announce(&leader, &new, 3);
-    eventually("a round starts", || links[0].accepted() > connections).await;
+    eventually("an inquiry starts", || links[0].accepted() > connections).await;
     let lock = locker.mutex(unique_key());
     let outcome = lock.try_lock_for(Duration::from_secs(1)).await;
     assert_matches!(outcome, Err(Error::Unavailable { .. }));

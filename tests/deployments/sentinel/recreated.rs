@@ -72,7 +72,7 @@ async fn p1_listed_sentinels_are_followed_if_they_learn_of_the_master_one_at_a_t
 }
 
 #[tokio::test]
-async fn p1_new_sentinels_are_followed_if_the_round_after_subscribing_hangs() {
+async fn p1_new_sentinels_are_followed_if_the_inquiry_after_subscribing_hangs() {
     let master = isolating_master();
     let (old, new) = (sentinel_of(&master, 2), sentinel_of(&master, 0));
     let (address, hanging) = (link_to(&old), link_to(&new));
@@ -136,7 +136,7 @@ async fn p1_new_sentinels_are_followed_if_the_last_old_one_freezes_while_a_new_o
 }
 
 #[tokio::test]
-async fn p1_a_missed_failover_is_followed_if_the_round_after_subscribing_fails() {
+async fn p1_a_missed_failover_is_followed_if_the_inquiry_after_subscribing_fails() {
     let (old, new) = (isolating_master(), isolating_master());
     let sentinels = [(); 2].map(|()| sentinel_of(&old, 0));
     let links = sentinels.each_ref().map(link_to);
@@ -220,12 +220,12 @@ async fn p1_checking_new_listed_sentinels_does_not_let_one_that_was_cut_off_win(
     let new = &mut sentinels[..2];
     new.iter_mut().for_each(Server::recreate_sentinel);
     join_all(new.iter().map(|it| until_listening(it, 1))).await;
-    // Let the rounds that follow the subscriptions fail.
+    // Let the inquiries that follow the subscriptions fail.
     until_only_pings(&links[0], 1).await;
     new.iter().for_each(|it| it.monitor(&master));
     until_checked(&links[0]).await;
 
-    // If a round did not wait for this answer, it would adopt the lower epoch and then accept it.
+    // If an inquiry did not wait for this answer, it would adopt the lower epoch and then accept it.
     links[2].pass();
     links[2].set(Mode::Pass, Mode::Delay(SECOND / 10));
     until_listening(&sentinels[2], 1).await;
@@ -263,7 +263,7 @@ async fn after_checks(new: &Server, first: &Server, later: &Server) -> (Locker, 
     // This ends just after the timer of the checks has fired, so the next one is not due for 2 s.
     until_only_pings(&address, 2).await;
 
-    // The subscription and its round come first.
+    // The subscription and its inquiry come first.
     let check = address.accepted() + 2;
     let route = repeat_n(new.port, check).chain([first.port]);
     address.balance(route.chain(repeat_n(later.port, 100)));
@@ -274,7 +274,7 @@ async fn after_checks(new: &Server, first: &Server, later: &Server) -> (Locker, 
 }
 
 #[tokio::test]
-async fn a_sentinel_that_keeps_disagreeing_causes_fewer_rounds_but_is_still_checked() {
+async fn a_sentinel_that_keeps_disagreeing_causes_fewer_inquiries_but_is_still_checked() {
     let master = isolating_master();
     let sentinels = [2, 2, 0].map(|epoch| sentinel_of(&master, epoch));
     let links = sentinels.each_ref().map(link_to);
@@ -283,16 +283,19 @@ async fn a_sentinel_that_keeps_disagreeing_causes_fewer_rounds_but_is_still_chec
     until_listening(&sentinels[0], 1).await;
     let before = links[0].accepted();
     links[2].pass();
-    // One round follows the subscription. After five more, the pause is at least 8 s.
-    for rounds in 1..=6 {
-        eventually("a round starts", || links[0].accepted() >= before + rounds).await;
+    // One inquiry follows the subscription. After five more, the pause is at least 8 s.
+    for inquiries in 1..=6 {
+        eventually("an inquiry starts", || {
+            links[0].accepted() >= before + inquiries
+        })
+        .await;
     }
     until_only_pings(&links[0], 1).await;
 
     let (connections, pings) = (links[2].accepted(), links[0].pings());
     links[2].answer("SENTINEL", "ERR not now");
     links[2].cut();
-    // The subscription and its round come first.
+    // The subscription and its inquiry come first.
     eventually("the locker checks", || {
         links[2].accepted() > connections + 2
     })
@@ -343,7 +346,7 @@ async fn assert_one_holder(urls: &[String], mut set: Sentinels) {
         lock.renew_every(SECOND).lock().await.unwrap()
     };
     let mut guards = join_all(lockers.iter().map(acquire)).await;
-    // Opening the watchdog's connection later would start a round, and hide the fault.
+    // Opening the watchdog's connection later would start an inquiry, and hide the fault.
     until_renewed(&guards, 2 * DEADLINE + SECOND).await;
 
     set.sentinels.iter_mut().for_each(Server::recreate_sentinel);

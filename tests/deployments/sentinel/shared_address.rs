@@ -125,7 +125,7 @@ async fn begin_failover(leader: &Server) {
 }
 
 #[tokio::test]
-async fn p1_the_old_master_is_not_used_while_rounds_only_reach_a_lagging_sentinel() {
+async fn p1_the_old_master_is_not_used_while_inquiries_only_reach_a_lagging_sentinel() {
     let (old, new) = (isolating_master(), isolating_master());
     let [leader, lagging] = [(); 2].map(|()| sentinel_of(&old, 0));
     let (locker, address) = connect(builder(), slice::from_ref(&leader)).await;
@@ -137,10 +137,10 @@ async fn p1_the_old_master_is_not_used_while_rounds_only_reach_a_lagging_sentine
 
     let outcome = locker.mutex("k").try_lock_for(4 * SECOND).await;
     assert_matches!(outcome, Err(Error::Unavailable { .. }));
-    let rounds = address.accepted() - before;
+    let inquiries = address.accepted() - before;
     assert!(
-        rounds < 300,
-        "rounds should be paced, but there were {rounds}"
+        inquiries < 300,
+        "inquiries should be paced, but there were {inquiries}"
     );
     address.balance([lagging.port, leader.port]);
     assert!(locks_on(&locker, &new).await);
@@ -223,12 +223,12 @@ async fn p1_the_search_ignores_a_sentinel_of_another_deployment() {
     let other_master = Server::start();
     let other = sentinel_of(&other_master, 9);
     let (locker, address) = connect(builder(), &set.sentinels[..2]).await;
-    // Wait for the round that follows the ordinary subscription, because rounds trust the address.
+    // Wait for the inquiry that follows the ordinary subscription, because inquiries trust the address.
     until_connections(&address, 15).await;
     address.redirect_to(other.port);
     until_connections(&address, 3).await;
 
-    // If finding the last sentinel caused a round, that round would reach the other deployment.
+    // If finding the last sentinel caused an inquiry, that inquiry would reach the other deployment.
     address.balance([set.sentinels[2].port, other.port]);
     until_found(&set.sentinels, 1).await;
     until_quiet(&address).await;
@@ -263,7 +263,7 @@ async fn p1_a_missed_failover_is_followed_if_the_search_finds_no_sentinel_that_a
     let (locker, address) = connect(builder(), slice::from_ref(&lagging)).await;
     until_quiet(&address).await;
     address.redirect_to(leader.port);
-    // The ordinary subscription stays open, because replacing it would also cause a round.
+    // The ordinary subscription stays open, because replacing it would also cause an inquiry.
     let id = subscriptions(&lagging)[0].replace("id=", "");
     lagging.command::<()>(&["CLIENT", "KILL", "ID", &id]);
     eventually("the locker has switched", || uses_master(&locker, &new)).await;
@@ -278,7 +278,7 @@ async fn p1_without_an_epoch_the_search_does_not_lead_back_to_the_old_master() {
     let without_epochs = Proxy::in_front_of(leader.port);
     without_epochs.rewrite_replies("config-epoch", "hidden-field");
     address.redirect_to(without_epochs.port());
-    // The round after the new subscription makes the locker forget the epoch.
+    // The inquiry after the new subscription makes the locker forget the epoch.
     leader.command::<()>(&["CLIENT", "KILL", "TYPE", "PUBSUB"]);
     until_found(slice::from_ref(&leader), 1).await;
     until_quiet(&address).await;
@@ -343,7 +343,7 @@ async fn a_sentinel_without_resp3_is_only_asked_once() {
 }
 
 #[tokio::test]
-async fn p1_without_epochs_the_rounds_after_a_failback_are_not_repeated() {
+async fn p1_without_epochs_the_inquiries_after_a_failback_are_not_repeated() {
     let (master, other) = (isolating_master(), isolating_master());
     let sentinel = sentinel_of(&master, 0);
     let address = Proxy::in_front_of(sentinel.port);
@@ -357,9 +357,9 @@ async fn p1_without_epochs_the_rounds_after_a_failback_are_not_repeated() {
     address.pass();
     eventually("the locker hears the news", || address.accepted() > before).await;
     until_quiet(&address).await;
-    // Each round could reach a sentinel that has missed the failback, and we would follow it.
-    let rounds = address.accepted() - before;
-    assert!(rounds < 10, "there were {rounds} rounds");
+    // Each inquiry could reach a sentinel that has missed the failback, and we would follow it.
+    let inquiries = address.accepted() - before;
+    assert!(inquiries < 10, "there were {inquiries} inquiries");
     assert!(locks_on(&locker, &master).await);
 }
 

@@ -114,7 +114,7 @@ enum Phase {
 enum Action {
     Heartbeat(u8),
     RequestVote(u8, u8),
-    /// The round failed, so all votes are released except the one from the queue's server.
+    /// The ballot failed, so all votes are released except the one from the queue's server.
     ReleaseVotes(u8),
     GiveUpNomination(u8),
     RetryAtRandom(u8),

@@ -5,13 +5,13 @@
 //!
 //! * A call's number is its rank. Calls start in any order, so the result holds for any clock skew.
 //! * Each request to a server is one step, so the votes and releases of the calls interleave in
-//!   every way. A round can end before all requests have run; the remaining ones still run later.
+//!   every way. A ballot can end before all requests have run; the remaining ones still run later.
 //! * A minority of the servers may be down or have a stale key. All calls reach the same servers.
 //! * No server fails or recovers during the race, so there is no wait for a skipped server, and no
 //!   claim ends undecided.
 //! * The winner keeps the lock. There is no time, so no call gives up because the others are slow.
 //! * An operator's `force_release` may reach each server once, at any time. A call that it takes a
-//!   key from after the server last confirmed it, in the round that wins or later, does not count
+//!   key from after the server last confirmed it, in the ballot that wins or later, does not count
 //!   as a winner. Such a call is the holder that was force-released.
 
 use stateright::{Checker, Model, Property};
@@ -40,12 +40,12 @@ struct Setup {
     down: usize,
     /// How many other servers have a stale key.
     stale: usize,
-    /// The calls have a short time limit: they release the votes of their first round, and only
+    /// The calls have a short time limit: they release the votes of their first ballot, and only
     /// then resolve the split.
     has_short_limit: bool,
     yields: Yields,
     has_operator: bool,
-    /// A vote from an earlier round only counts once its server has confirmed it again.
+    /// A vote from an earlier ballot only counts once its server has confirmed it again.
     confirms_kept_votes: bool,
 }
 
@@ -71,12 +71,12 @@ struct State {
 struct Call {
     phase: Phase,
     value: Value,
-    /// What each server has replied in this round: the call's own value for a vote, or the value
+    /// What each server has replied in this ballot: the call's own value for a vote, or the value
     /// that the refusal reported. `None` while the request has not run.
     replies: Vec<Option<Value>>,
-    /// The servers whose votes are from an earlier round and unconfirmed, as a bit set.
+    /// The servers whose votes are from an earlier ballot and unconfirmed, as a bit set.
     kept: u8,
-    /// Whether `force_release` removed a vote that was granted or confirmed in this round.
+    /// Whether `force_release` removed a vote that was granted or confirmed in this ballot.
     is_forced: bool,
 }
 
@@ -92,10 +92,10 @@ impl Call {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
-    /// The first round of a call whose time limit has not expired yet.
-    FirstRound,
+    /// The first ballot of a call whose time limit has not expired yet.
+    FirstBallot,
     Voting,
-    /// The call has a majority, which includes votes from earlier rounds.
+    /// The call has a majority, which includes votes from earlier ballots.
     Confirming,
     Releasing {
         retries: bool,
@@ -107,7 +107,7 @@ enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
     RequestVote(Rank, usize),
-    EndRound(Rank),
+    EndBallot(Rank),
     Confirm(Rank, usize),
     Release(Rank, usize),
     EndRelease(Rank),
@@ -137,15 +137,15 @@ impl Setup {
         call.replies.iter().flatten().filter(is_expected).count()
     }
 
-    /// Whether the replies so far end the round. Servers that are down have failed from the start.
-    fn can_end_round(&self, call: &Call) -> bool {
+    /// Whether the replies so far end the ballot. Servers that are down have failed from the start.
+    fn can_end_ballot(&self, call: &Call) -> bool {
         let replies = call.replies.iter().flatten().count();
         let outstanding = call.replies.len() - replies;
         let can_win = self.expected_votes(call) + outstanding >= self.majority();
         outstanding == 0 || (replies >= self.majority() && !can_win)
     }
 
-    fn end_round(&self, call: &mut Call) {
+    fn end_ballot(&self, call: &mut Call) {
         if self.expected_votes(call) >= self.majority() {
             for reply in &mut call.replies {
                 reply.take_if(|value| *value != call.value);
@@ -153,14 +153,14 @@ impl Setup {
             call.kept = call.voters().map(|server| 1 << server).sum();
             call.is_forced = false;
         } else {
-            let retries = call.phase == Phase::FirstRound && !self.shows_holder(call);
+            let retries = call.phase == Phase::FirstBallot && !self.shows_holder(call);
             call.phase = Phase::Releasing { retries };
         }
     }
 
     fn request_vote(&self, call: &mut Call, key: &mut Option<Value>, server: usize) {
         call.replies[server] = Some(*key.get_or_insert(call.value));
-        let is_voting = matches!(call.phase, Phase::FirstRound | Phase::Voting);
+        let is_voting = matches!(call.phase, Phase::FirstBallot | Phase::Voting);
         if is_voting && call.voters().count() >= self.majority() {
             call.phase = self.phase_with_majority(call);
         }
@@ -205,7 +205,7 @@ impl Model for Setup {
         let call = |rank| Call {
             value: Value { rank, claim: 0 },
             phase: match self.has_short_limit {
-                true => Phase::FirstRound,
+                true => Phase::FirstBallot,
                 false => Phase::Voting,
             },
             replies: vec![None; keys.len()],
@@ -232,10 +232,10 @@ impl Model for Setup {
             let pending = servers().filter(|server| call.replies[*server].is_none());
             let requests = pending.map(|server| Action::RequestVote(rank, server));
             match call.phase {
-                Phase::FirstRound | Phase::Voting => {
+                Phase::FirstBallot | Phase::Voting => {
                     actions.extend(requests);
-                    if self.can_end_round(call) {
-                        actions.push(Action::EndRound(rank));
+                    if self.can_end_ballot(call) {
+                        actions.push(Action::EndBallot(rank));
                     }
                 }
                 Phase::Confirming => {
@@ -266,7 +266,7 @@ impl Model for Setup {
                 let call = &mut state.calls[index(rank)];
                 self.request_vote(call, &mut state.keys[server], server);
             }
-            Action::EndRound(rank) => self.end_round(&mut state.calls[index(rank)]),
+            Action::EndBallot(rank) => self.end_ballot(&mut state.calls[index(rank)]),
             Action::Confirm(rank, server) => {
                 self.confirm(&mut state.calls[index(rank)], state.keys[server], server);
             }
@@ -348,7 +348,7 @@ fn p13_exactly_one_call_wins() {
 }
 
 #[test]
-fn p13_detects_calls_that_all_give_up_after_one_round() {
+fn p13_detects_calls_that_all_give_up_after_one_ballot() {
     let setup = Setup {
         yields: Yields::NoCaller,
         ..THREE

@@ -61,7 +61,7 @@ async fn p13_the_earlier_call_keeps_its_vote_until_the_later_one_yields() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_later_call_releases_its_vote_after_one_round() {
+async fn the_later_call_releases_its_vote_after_one_ballot() {
     let [earlier, ours] = ranked_values();
     for rival in [&*earlier, "a value without a rank"] {
         let f = Fixture::new(3);
@@ -75,7 +75,7 @@ async fn the_later_call_releases_its_vote_after_one_round() {
 
 /// The holder's rank is later than ours, which happens when its clock is ahead.
 #[tokio::test(start_paused = true)]
-async fn a_holder_with_a_bare_majority_is_reported_after_one_round() {
+async fn a_holder_with_a_bare_majority_is_reported_after_one_ballot() {
     let f = Fixture::new(3);
     let [ours, holder] = ranked_values();
     for member in 1..3 {
@@ -117,7 +117,7 @@ async fn the_wait_for_a_crashed_later_call_is_bounded() {
     assert_eq!(f.value_at(0).await, None);
 }
 
-/// The slow member's vote arrives after the round has ended, while the other vote is being
+/// The slow member's vote arrives after the ballot has ended, while the other vote is being
 /// released.
 #[tokio::test(start_paused = true)]
 async fn p13_a_call_that_yields_retries_after_a_late_vote() {
@@ -131,7 +131,7 @@ async fn p13_a_call_that_yields_retries_after_a_late_vote() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_earlier_call_asks_again_as_soon_as_a_slow_round_ends() {
+async fn the_earlier_call_asks_again_as_soon_as_a_slow_ballot_ends() {
     const ROUND_TRIP: Duration = Duration::from_millis(10);
     let f = Fixture::new(3);
     let [ours, later] = ranked_values();
@@ -165,7 +165,7 @@ async fn only_a_call_that_loses_a_split_vote_pauses() {
 
 /// Both triers and waiters ask for the missing votes in this way.
 #[tokio::test(start_paused = true)]
-async fn p2_a_vote_from_an_earlier_round_only_counts_if_its_key_is_still_there() {
+async fn p2_a_vote_from_an_earlier_ballot_only_counts_if_its_key_is_still_there() {
     for is_removed in [false, true] {
         let f = Fixture::new(3);
         f.taken_at(1, "one rival").await;
@@ -176,13 +176,13 @@ async fn p2_a_vote_from_an_earlier_round_only_counts_if_its_key_is_still_there()
         f.remove_key_at(0);
         let claim = f.claim("ours");
         let fences = Fences::floor(1);
-        let round = async || f.quorum.request_votes(&claim, fences, TIMEOUT).await;
-        assert!(matches!(round().await, Ok(Attempt::NotGranted { .. })));
+        let ballot = async || f.quorum.request_votes(&claim, fences, TIMEOUT).await;
+        assert!(matches!(ballot().await, Ok(Attempt::NotGranted { .. })));
         f.remove_key_at(1);
         if is_removed {
             f.remove_key_at(0);
         }
-        let is_granted = matches!(round().await, Ok(Attempt::Granted { .. }));
+        let is_granted = matches!(ballot().await, Ok(Attempt::Granted { .. }));
         assert_eq!(is_granted, !is_removed);
     }
 }
@@ -275,7 +275,7 @@ async fn p13_a_member_gets_as_long_to_vote_after_a_failure_as_without_one() {
         for store in &f.stores[..2] {
             store.always(Some(InjectedFault::Lag(DISTANCE / 2)));
         }
-        // This is later than the round would wait, but within the time that the release then takes.
+        // This is later than the ballot would wait, but within the time that the release then takes.
         f.stores[2].always(Some(InjectedFault::Lag(DISTANCE * 11 / 4)));
         assert!(is_granted(&f, &ours).await, "has_failed: {has_failed}");
     }
@@ -364,7 +364,7 @@ async fn a_refusal_is_final_if_the_skipped_member_stays_silent_until_a_release_t
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_time_that_a_skipped_member_has_had_counts_from_the_first_round() {
+async fn the_time_that_a_skipped_member_has_had_counts_from_the_first_ballot() {
     let f = Fixture::new(5);
     let [first, ours, later] = ranked_values();
     freeze_last_of_five(&f).await;

@@ -12,25 +12,25 @@
 //!   epoch has replaced it. "Higher" and "lower" compare with this one, unless a rule says otherwise.
 //! * The *pending epoch* is a lower one in which the sentinels now name our master, but which we have
 //!   not accepted yet. Our *latest epoch* is the pending one if there is one, or else the accepted one.
-//! * A *round* queries all listed addresses. Its *reply* is the answer with the highest epoch, or the
-//!   most common of those. A late answer with a higher epoch is another reply of the same round. A
-//!   reply has a *majority* if more than half of the listed addresses gave it. A round that only finds
+//! * A *inquiry* queries all listed addresses. Its *reply* is the answer with the highest epoch, or the
+//!   most common of those. A late answer with a higher epoch is another reply of the same inquiry. A
+//!   reply has a *majority* if more than half of the listed addresses gave it. An inquiry that only finds
 //!   a [`placeholder`](super::placeholder) has no reply.
 //! * If only one address is listed and there are several sentinels, we assume that it is *shared* by
-//!   them. Each round reaches just one of them, so every reply has a majority. A *peer* is a sentinel
+//!   them. Each inquiry reaches just one of them, so every reply has a majority. A *peer* is a sentinel
 //!   behind that address that we stay connected to, and poll every second.
 //! * A listed address has *recovered* when it answers after a failure, or after we lost a peer or
-//!   a subscription. If its answer suggests that we are out of date, we run a round that is called an
-//!   *epoch check* (E10). All other rounds are *ordinary*.
+//!   a subscription. If its answer suggests that we are out of date, we run an inquiry that is called an
+//!   *epoch check* (E10). All other inquiries are *ordinary*.
 //!
 //! # Invariants
 //!
 //! After the first reply, a locker changes its master in two cases only, E2 and E4.
 //!
 //! * **E1** Only a reply names a master. Announcements and peers never do. A reply is ignored if we
-//!   have already accepted one from a round that began later, or if E10 says so. An epoch check
-//!   that only confirms our master and epoch overtakes no other round. While all sentinels are failing
-//!   or too slow for a round, a single answer also counts as a reply, if it raises a known epoch.
+//!   have already accepted one from an inquiry that began later, or if E10 says so. An epoch check
+//!   that only confirms our master and epoch overtakes no other inquiry. While all sentinels are failing
+//!   or too slow for an inquiry, a single answer also counts as a reply, if it raises a known epoch.
 //! * **E2** A reply in the accepted epoch or a higher one is accepted. If it names another server, **we
 //!   switch immediately**. Two unknown epochs are equal, so without epochs, any reply can make us switch.
 //! * **E3** A reply below the accepted epoch never replaces a working master, because an old master may
@@ -50,13 +50,13 @@
 //!
 //! * **E5** For [`TIME_TO_CATCH_UP`] after we have followed a failover, a lower epoch is assumed to come
 //!   from a lagging sentinel. Such a reply ends any fallback, and has no other effect.
-//! * **E6** Our previous master only becomes the fallback after [`ROUNDS_FOR_MAJORITY`] replies have
+//! * **E6** Our previous master only becomes the fallback after [`INQUIRIES_FOR_MAJORITY`] replies have
 //!   named it since we last accepted one, and never while several peers are replying.
 //!
 //! A locker can also stop using its master before it knows a new one:
 //!
 //! * **E7** The announcement that our master has been replaced *blocks* it, which closes its
-//!   connections. That news may be outdated, so the reply of a round that began afterwards lifts the
+//!   connections. That news may be outdated, so the reply of an inquiry that began afterwards lifts the
 //!   block. Behind a shared address with known epochs, [`TIME_TO_CONFIRM`] must also have passed,
 //!   unless a reply has a higher epoch.
 //! * **E8** A peer that moves from our master to another one above our latest epoch also blocks it.
@@ -66,15 +66,15 @@
 //!
 //! Finally, a locker does not get stuck:
 //!
-//! * **E10** A round precedes each new connection to the master, unless one has just ended, and
-//!   follows each new subscription to a listed address. We start further rounds for E6 to E8, and
+//! * **E10** An inquiry precedes each new connection to the master, unless one has just ended, and
+//!   follows each new subscription to a listed address. We start further inquiries for E6 to E8, and
 //!   when we may be out of date:
 //!   * We cannot find a peer with our master.
 //!   * No peer is in our latest epoch, and a recovered address names our master in another epoch, or
-//!     another server above the latest. This round is the epoch check. Behind a shared address, that
+//!     another server above the latest. This inquiry is the epoch check. Behind a shared address, that
 //!     answer and the check's reply are ignored if they name another server or have a higher epoch.
 //! * **E11** Once all sentinels agree and the other servers are demoted, a locker that keeps trying
-//!   to connect uses their master after at most [`TIME_TO_CATCH_UP`] and [`ROUNDS_FOR_MAJORITY`]
+//!   to connect uses their master after at most [`TIME_TO_CATCH_UP`] and [`INQUIRIES_FOR_MAJORITY`]
 //!   further attempts. "All" includes any old sentinel that it is still subscribed to after a host name
 //!   has been switched. The locker also stays with a master that refuses its login. If that counted as
 //!   a failure in E4, a changed password would move it to a stale sentinel's master.
@@ -97,7 +97,7 @@
 //! * If we miss the announcement, step 5 still switches to B, because it has a majority (E12).
 //! * Without the check in step 2, epoch 1 is lower than the accepted 5. Step 5 lifts the block (E7), and
 //!   B is only the fallback, so we stay on A until connecting to it fails (E4).
-//! * If the round in step 2 is ordinary, we accept epoch 0 (E3), and step 3 switches to Z (E2).
+//! * If the inquiry in step 2 is ordinary, we accept epoch 0 (E3), and step 3 switches to Z (E2).
 //! * If the third sentinel is not stopped, its answer is the reply in step 5, so we switch to Z (E2).
 
 use std::mem;
@@ -112,10 +112,10 @@ use crate::backend::redis::sentinel::epoch::Epoch;
 /// After a failover, it is normal for a sentinel to report the old master for this long. Sentinels
 /// tell each other about their master every 2 s.
 pub(super) const TIME_TO_CATCH_UP: Duration = Duration::from_secs(5);
-/// A minority of the sentinels is unlikely to answer this many rounds in a row, assuming that a
+/// A minority of the sentinels is unlikely to answer this many inquiries in a row, assuming that a
 /// shared address picks one at random.
-pub(super) const ROUNDS_FOR_MAJORITY: u32 = 12;
-/// After an announcement, rounds through a shared address look for a sentinel that knows the new
+pub(super) const INQUIRIES_FOR_MAJORITY: u32 = 12;
+/// After an announcement, inquiries through a shared address look for a sentinel that knows the new
 /// master for this long. A late announcement blocks renewals in the meantime, so this must stay well
 /// below a short TTL.
 pub(super) const TIME_TO_CONFIRM: Duration = Duration::from_millis(500);
@@ -126,18 +126,18 @@ pub(super) const REPORT_LIFETIME: Duration = Duration::from_secs(3);
 /// which is within a second, so a failover that has not announced a new master by this time has
 /// probably failed.
 pub(super) const MAX_FAILOVER: Duration = Duration::from_secs(2);
-/// How long the result of a round is reused, since several runtimes often open their connections at
+/// How long the result of an inquiry is reused, since several runtimes often open their connections at
 /// the same time.
-pub(super) const ROUND_REUSE_WINDOW: Duration = Duration::from_millis(100);
-/// The limits for the pause after a round that has not found an announced master.
-const MIN_ROUND_PAUSE: Duration = Duration::from_millis(10);
-const MAX_ROUND_PAUSE: Duration = Duration::from_secs(1);
+pub(super) const INQUIRY_REUSE_WINDOW: Duration = Duration::from_millis(100);
+/// The limits for the pause after an inquiry that has not found an announced master.
+const MIN_INQUIRY_PAUSE: Duration = Duration::from_millis(10);
+const MAX_INQUIRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Something that the locker has learned. Servers are identified by their names.
 pub(super) enum Event<'a> {
-    /// A round has named a master.
+    /// An inquiry has named a master.
     Reply(Reply),
-    /// One sentinel has named a master, while all of them are failing or too slow for a round.
+    /// One sentinel has named a master, while all of them are failing or too slow for an inquiry.
     PatientReply(Reply),
     /// The server is unreachable, or is not a master.
     ConnectionFailed { server: &'a str },
@@ -160,8 +160,8 @@ pub(super) enum Event<'a> {
 /// Something that the caller has to do.
 #[derive(PartialEq, Eq)]
 pub(super) enum Action {
-    StartRound,
-    /// Run a round of the kind [`RoundKind::EpochCheck`].
+    StartInquiry,
+    /// Run an inquiry of the kind [`InquiryKind::EpochCheck`].
     CheckEpoch,
     /// Close the connections to every server that is not [usable](MasterChoice::is_usable).
     CloseConnections,
@@ -184,7 +184,7 @@ pub(super) struct Master {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RoundKind {
+pub(super) enum InquiryKind {
     Ordinary,
     /// Finds out whether the sentinels have been recreated, or have failed over (E10, E12).
     EpochCheck,
@@ -192,8 +192,8 @@ pub(super) enum RoundKind {
 
 pub(super) struct Reply {
     pub(super) named: Master,
-    pub(super) round_kind: RoundKind,
-    pub(super) round_began: Instant,
+    pub(super) inquiry_kind: InquiryKind,
+    pub(super) inquiry_began: Instant,
     pub(super) has_majority: bool,
     /// Whether a sentinel has started a failover of the named master.
     pub(super) is_failing_over: bool,
@@ -220,8 +220,8 @@ struct Current {
     /// The lower epoch in which an epoch check has named our master (E12).
     pending_epoch: Option<Epoch>,
     previous: Option<Previous>,
-    /// Replies of rounds that began before this have been overtaken (E1).
-    accepted_round_began: Instant,
+    /// Replies of inquiries that began before this have been overtaken (E1).
+    accepted_inquiry_began: Instant,
     /// When we last handled a reply or switched.
     updated_at: Instant,
     dissent: Dissent,
@@ -268,7 +268,7 @@ struct PeerReport {
 enum Support {
     Majority,
     Minority,
-    NeedsMoreRounds,
+    NeedsMoreInquiries,
 }
 
 impl MasterChoice {
@@ -279,7 +279,7 @@ impl MasterChoice {
             (Event::PeersChanged { epochs }, _) => self.address.peer_epochs = epochs,
             (event, Some(current)) => return current.handle(event, &self.address, now),
             (Event::Reply(reply), None) => self.current = Some(Current::first(reply, now)),
-            (Event::Promotion { .. }, None) => return vec![Action::StartRound],
+            (Event::Promotion { .. }, None) => return vec![Action::StartInquiry],
             (Event::PeerDisagrees { .. }, None) => return vec![Action::DropPeer],
             (_, None) => {}
         }
@@ -318,10 +318,10 @@ impl MasterChoice {
         current.is_some_and(|current| current.is_lagging(named, asked_at))
     }
 
-    /// Returns our master if a new connection can use it without running a round.
+    /// Returns our master if a new connection can use it without running an inquiry.
     pub(super) fn recently_named(&self, now: Instant) -> Option<&FoundServer> {
         let current = self.current.as_ref()?;
-        let is_recent = now < current.updated_at + ROUND_REUSE_WINDOW;
+        let is_recent = now < current.updated_at + INQUIRY_REUSE_WINDOW;
         (is_recent && !current.is_blocked()).then_some(&current.master.server)
     }
 
@@ -331,30 +331,30 @@ impl MasterChoice {
         (now < end).then_some(end)
     }
 
-    /// Returns the pause between rounds while we look for an announced master behind a shared address.
-    /// We keep looking after the block is lifted, in case every round reached a lagging sentinel.
-    pub(super) fn round_pause(&self, now: Instant) -> Option<Duration> {
+    /// Returns the pause between inquiries while we look for an announced master behind a shared address.
+    /// We keep looking after the block is lifted, in case every inquiry reached a lagging sentinel.
+    pub(super) fn inquiry_pause(&self, now: Instant) -> Option<Duration> {
         let promotion = self.current.as_ref()?.failover.promotion.as_ref()?;
         let age = now - promotion.announced_at;
         let is_looking = promotion.is_blocking || age < TIME_TO_CATCH_UP;
-        let pause = (age / 8).clamp(MIN_ROUND_PAUSE, MAX_ROUND_PAUSE);
+        let pause = (age / 8).clamp(MIN_INQUIRY_PAUSE, MAX_INQUIRY_PAUSE);
         (self.address.is_shared && is_looking).then_some(pause)
     }
 
-    /// Returns the pause before a round that no connection is waiting for, if one is needed. Without
-    /// an epoch, such a round could undo a switch to the new master.
-    pub(super) fn background_round_pause(&self, now: Instant) -> Option<Duration> {
-        self.round_pause(now).filter(|_| self.epoch().is_known())
+    /// Returns the pause before an inquiry that no connection is waiting for, if one is needed. Without
+    /// an epoch, such an inquiry could undo a switch to the new master.
+    pub(super) fn background_inquiry_pause(&self, now: Instant) -> Option<Duration> {
+        self.inquiry_pause(now).filter(|_| self.epoch().is_known())
     }
 }
 
 impl Current {
-    fn new(master: Master, round_began: Instant, now: Instant) -> Self {
+    fn new(master: Master, inquiry_began: Instant, now: Instant) -> Self {
         Self {
             master,
             pending_epoch: None,
             previous: None,
-            accepted_round_began: round_began,
+            accepted_inquiry_began: inquiry_began,
             updated_at: now,
             dissent: Dissent::default(),
             failover: Failover::default(),
@@ -362,9 +362,9 @@ impl Current {
     }
 
     fn first(reply: Reply, now: Instant) -> Self {
-        let mut first = Self::new(reply.named, reply.round_began, now);
-        // Only trust the first round to report a failover in progress. A stuck sentinel would report
-        // one in every round, which would hold back requests forever.
+        let mut first = Self::new(reply.named, reply.inquiry_began, now);
+        // Only trust the first inquiry to report a failover in progress. A stuck sentinel would report
+        // one in every inquiry, which would hold back requests forever.
         first.failover.began_at = reply.is_failing_over.then_some(now);
         first
     }
@@ -378,24 +378,26 @@ impl Current {
             Event::Promotion { old } => self.on_promotion(old, now),
             Event::PeerDisagrees { agreed, named } => self.on_peer_disagrees(agreed, &named, now),
             Event::SentinelRecovered { named } => self.on_sentinel_recovered(&named, address),
-            // Without an epoch, a round could take us back to the master of a lagging sentinel.
-            Event::NoSentinelAgrees => start_round_if(self.master.epoch.is_known()),
+            // Without an epoch, an inquiry could take us back to the master of a lagging sentinel.
+            Event::NoSentinelAgrees => start_inquiry_if(self.master.epoch.is_known()),
             Event::AddressIsShared | Event::PeersChanged { .. } => Vec::new(),
         }
     }
 
     fn on_reply(&mut self, reply: Reply, address: &Address, now: Instant) -> Vec<Action> {
-        // E1: a later round has overtaken this one.
-        if reply.round_began < self.accepted_round_began {
+        // E1: a later inquiry has overtaken this one.
+        if reply.inquiry_began < self.accepted_inquiry_began {
             return Vec::new();
         }
-        if reply.round_kind == RoundKind::EpochCheck && self.check_ignores(&reply.named, address) {
+        if reply.inquiry_kind == InquiryKind::EpochCheck
+            && self.check_ignores(&reply.named, address)
+        {
             return Vec::new();
         }
         self.updated_at = now;
         self.dissent.fallback = None;
         // E5: this sentinel has yet to hear of the failover that we have just followed.
-        if address.is_shared && self.is_lagging(&reply.named, reply.round_began) {
+        if address.is_shared && self.is_lagging(&reply.named, reply.inquiry_began) {
             return Vec::new();
         }
         let names_successor = !self.is(&reply.named.server.name)
@@ -412,7 +414,7 @@ impl Current {
             self.accept_epoch(&reply);
             return Vec::new();
         }
-        self.switch_to(reply.named, reply.round_began, now)
+        self.switch_to(reply.named, reply.inquiry_began, now)
     }
 
     /// E3, E4: keeps our master, whichever server the reply names.
@@ -421,7 +423,7 @@ impl Current {
             if !reply.has_majority {
                 return Vec::new();
             }
-            if reply.round_kind == RoundKind::EpochCheck && !self.is_blocked() {
+            if reply.inquiry_kind == InquiryKind::EpochCheck && !self.is_blocked() {
                 self.pending_epoch = Some(reply.named.epoch);
             } else {
                 self.accept_epoch(&reply);
@@ -429,7 +431,7 @@ impl Current {
             return Vec::new();
         }
         let support = self.count_support(&reply, address);
-        let mut actions = start_round_if(support == Support::NeedsMoreRounds);
+        let mut actions = start_inquiry_if(support == Support::NeedsMoreInquiries);
         if !mem::replace(&mut self.dissent.is_logged, true) {
             actions.push(Action::LogStaleMaster {
                 kept: Arc::clone(&self.master.server.name),
@@ -454,14 +456,14 @@ impl Current {
             }
             let replies = &mut self.dissent.replies_for_previous;
             *replies = replies.saturating_add(1);
-            if *replies < ROUNDS_FOR_MAJORITY {
-                return Support::NeedsMoreRounds;
+            if *replies < INQUIRIES_FOR_MAJORITY {
+                return Support::NeedsMoreInquiries;
             }
         }
         Support::Majority
     }
 
-    /// E1: an answer outside a round only counts if it proves that we are out of date.
+    /// E1: an answer outside an inquiry only counts if it proves that we are out of date.
     fn on_patient_reply(&mut self, reply: Reply, address: &Address, now: Instant) -> Vec<Action> {
         let ours = self.master.epoch;
         if ours.is_known() && reply.named.epoch.is_higher_than(ours) {
@@ -475,15 +477,15 @@ impl Current {
         if self.is(server)
             && let Some(fallback) = self.dissent.fallback.take()
         {
-            return self.switch_to(fallback, self.accepted_round_began, now);
+            return self.switch_to(fallback, self.accepted_inquiry_began, now);
         }
         Vec::new()
     }
 
     fn accept_epoch(&mut self, reply: &Reply) {
-        // E1: a check may reach an old sentinel while a slower round is reaching a new one.
-        if reply.round_kind == RoundKind::Ordinary || reply.named.epoch != self.master.epoch {
-            self.accepted_round_began = reply.round_began;
+        // E1: a check may reach an old sentinel while a slower inquiry is reaching a new one.
+        if reply.inquiry_kind == InquiryKind::Ordinary || reply.named.epoch != self.master.epoch {
+            self.accepted_inquiry_began = reply.inquiry_began;
         }
         self.master.epoch = reply.named.epoch;
         self.pending_epoch = None;
@@ -499,11 +501,11 @@ impl Current {
     }
 
     /// Changes our master, and forgets what we have heard about the old one. Only E2 and E4 do this.
-    fn switch_to(&mut self, master: Master, round_began: Instant, now: Instant) -> Vec<Action> {
+    fn switch_to(&mut self, master: Master, inquiry_began: Instant, now: Instant) -> Vec<Action> {
         let from = Arc::clone(&self.master.server.name);
         let to = Arc::clone(&master.server.name);
         let is_failover = self.is_blocked() || master.epoch.is_higher_than(self.master.epoch);
-        *self = Self::new(master, round_began, now);
+        *self = Self::new(master, inquiry_began, now);
         self.previous = Some(Previous {
             name: Arc::clone(&from),
             failed_over_at: is_failover.then_some(now),
@@ -511,9 +513,9 @@ impl Current {
         vec![Action::CloseConnections, Action::LogSwitch { from, to }]
     }
 
-    /// E7: blocks our master without waiting for the round, which can be slow or fail.
+    /// E7: blocks our master without waiting for the inquiry, which can be slow or fail.
     fn on_promotion(&mut self, old: &str, now: Instant) -> Vec<Action> {
-        let mut actions = vec![Action::StartRound];
+        let mut actions = vec![Action::StartInquiry];
         if self.is(old) {
             self.adopt_pending_epoch();
             // Every sentinel announces it, and closing again would restart the connection attempts.
@@ -536,17 +538,17 @@ impl Current {
         };
         if let Some(report) = &self.failover.peer_report
             && theirs.is_lower_than(report.epoch)
-            && reply.round_began < report.received_at + REPORT_LIFETIME
+            && reply.inquiry_began < report.received_at + REPORT_LIFETIME
         {
             return;
         }
-        let began_afterwards = reply.round_began >= promotion.announced_at;
-        // Without epochs, further rounds could not tell which sentinel is lagging.
+        let began_afterwards = reply.inquiry_began >= promotion.announced_at;
+        // Without epochs, further inquiries could not tell which sentinel is lagging.
         if address.is_shared && theirs.is_known() && ours.is_known() {
             let has_waited = now >= promotion.announced_at + TIME_TO_CONFIRM;
             // A higher epoch either names the new master, or shows that ours has been restored.
             if (began_afterwards && has_waited) || theirs.is_higher_than(ours) {
-                // Keep the announcement, so that `round_pause` continues to look for the new master.
+                // Keep the announcement, so that `inquiry_pause` continues to look for the new master.
                 promotion.is_blocking = false;
             }
         } else if began_afterwards {
@@ -595,7 +597,7 @@ impl Current {
         Vec::from_iter(is_news.then_some(Action::CheckEpoch))
     }
 
-    /// E10: a shared address may lead to an old sentinel, even after a round has lowered our epoch. Our
+    /// E10: a shared address may lead to an old sentinel, even after an inquiry has lowered our epoch. Our
     /// subscriptions and the search normally notice a real failover.
     fn check_ignores(&self, named: &Master, address: &Address) -> bool {
         address.is_shared
@@ -629,6 +631,6 @@ impl Current {
     }
 }
 
-fn start_round_if(is_needed: bool) -> Vec<Action> {
-    Vec::from_iter(is_needed.then_some(Action::StartRound))
+fn start_inquiry_if(is_needed: bool) -> Vec<Action> {
+    Vec::from_iter(is_needed.then_some(Action::StartInquiry))
 }

@@ -3,8 +3,8 @@
 //! **Start with [`choice`], which decides when a locker changes its master.** The other modules tell it
 //! what the sentinels say, and this one performs its actions:
 //!
-//! 1. Before opening a connection, we query all sentinels in a [`round`]. Once the connection is open,
-//!    the server must confirm that it is a master. A failed round is thus retried for as long as the
+//! 1. Before opening a connection, we query all sentinels in an [`inquiry`]. Once the connection is open,
+//!    the server must confirm that it is a master. A failed inquiry is thus retried for as long as the
 //!    master is needed. A [`placeholder`] does not count as an answer.
 //! 2. The watchdog subscribes to the [`announcements`] of *every* sentinel, and checks those that
 //!    have failed (see [`listen`]). Announcements are only hints, because they can be lost or late.
@@ -28,10 +28,10 @@ mod announcements;
 mod choice;
 mod client;
 mod epoch;
+mod inquiry;
 mod listen;
 mod peer;
 mod placeholder;
-mod round;
 mod search;
 #[cfg(test)]
 mod tests;
@@ -51,7 +51,7 @@ use crate::backend::redis::dial::lookups::Lookups;
 use crate::backend::redis::dial::settings::ConnectOptions;
 use crate::backend::redis::pool::Connections;
 use crate::backend::redis::sentinel::choice::{
-    Action, Event, Master, MasterChoice, Reply, RoundKind,
+    Action, Event, InquiryKind, Master, MasterChoice, Reply,
 };
 use crate::backend::redis::sentinel::client::{
     MasterAddress, QueryError, ReportedMaster, Sentinel,
@@ -78,9 +78,9 @@ pub(crate) struct Sentinels {
     command_timeout: Duration,
     choice: Mutex<MasterChoice>,
     connections: OnceLock<Weak<Connections>>,
-    /// Set when the first round starts.
-    first_round_started: SetOnce<()>,
-    /// Notified to start a round, because the master may have changed.
+    /// Set when the first inquiry starts.
+    first_inquiry_started: SetOnce<()>,
+    /// Notified to start an inquiry, because the master may have changed.
     hint: Notify,
     /// Notified when [`listen`] has subscribed, which shows the search that an outage is over.
     address_reached: Notify,
@@ -108,7 +108,7 @@ impl Sentinels {
             command_timeout: options.command_timeout,
             choice: Mutex::default(),
             connections: OnceLock::new(),
-            first_round_started: SetOnce::new(),
+            first_inquiry_started: SetOnce::new(),
             hint: Notify::new(),
             address_reached: Notify::new(),
         });
@@ -124,7 +124,7 @@ impl Sentinels {
         let actions = self.choice.lock().handle(event, Instant::now());
         for action in &actions {
             match action {
-                Action::StartRound => self.hint.notify_one(),
+                Action::StartInquiry => self.hint.notify_one(),
                 Action::CloseConnections => self.abandon_old_master(),
                 Action::LogSwitch { from, to } => {
                     report_master_change(Arc::clone(from), Arc::clone(to))
@@ -154,14 +154,14 @@ impl Sentinels {
 
     fn to_reply(
         &self,
-        round_kind: RoundKind,
-        round_began: Instant,
+        inquiry_kind: InquiryKind,
+        inquiry_began: Instant,
         reported: &ReportedMaster,
     ) -> Reply {
         Reply {
             named: self.master_at(&reported.address),
-            round_kind,
-            round_began,
+            inquiry_kind,
+            inquiry_began,
             has_majority: reported.votes > self.all.len() / 2,
             is_failing_over: reported.is_failing_over,
         }
@@ -171,8 +171,8 @@ impl Sentinels {
         self.choice.lock().recently_named(Instant::now()).cloned()
     }
 
-    fn round_pause(&self) -> Option<Duration> {
-        self.choice.lock().round_pause(Instant::now())
+    fn inquiry_pause(&self) -> Option<Duration> {
+        self.choice.lock().inquiry_pause(Instant::now())
     }
 
     fn master_at(&self, named: &MasterAddress) -> Master {
@@ -210,15 +210,15 @@ fn report_stale_master(server: Arc<str>, named: Arc<str>) {
 
 /// An endpoint that always resolves to the current master.
 impl Endpoint for Arc<Sentinels> {
-    /// Queries the sentinels, unless a round has just finished.
+    /// Queries the sentinels, unless an inquiry has just finished.
     fn find(&self, deadline: Instant) -> BackendFuture<'_, Option<FoundServer>> {
         Box::pin(async move {
             if let Some(server) = self.recently_named() {
                 return Ok(Some(server));
             }
-            let server = self.query_master(RoundKind::Ordinary, deadline).await?;
+            let server = self.query_master(InquiryKind::Ordinary, deadline).await?;
             if !self.is_current(&server.name)
-                && let Some(pause) = self.round_pause()
+                && let Some(pause) = self.inquiry_pause()
             {
                 // The caller would discard its connection and immediately ask again.
                 sleep(pause).await;

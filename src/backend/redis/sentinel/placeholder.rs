@@ -5,7 +5,7 @@
 //! the epoch checks, because no announcement that we subscribe to follows the correction.
 //!
 //! A local setup can really monitor `0.0.0.0`, and gives the same answer until the sentinel has
-//! reached that server. The answer therefore ranks last in a round, but is only ignored if we already
+//! reached that server. The answer therefore ranks last in an inquiry, but is only ignored if we already
 //! have another master.
 //!
 //! We do not recognize `127.0.0.1`, the placeholder of spotahome's operator, because it is an

@@ -231,7 +231,7 @@ fn wake_ups(timeout: Duration, defers_acknowledgements: bool) -> impl Iterator<I
     let next = |time: &Duration| Some(*time + MIN_WAKE_UP_INTERVAL.max(*time / 4));
     let before_timeout = successors(defers_acknowledgements.then_some(Duration::ZERO), next);
     // One ping is not enough, because it can reach the server together with a delayed `WAIT`.
-    let after_timeout = (0..MAX_WAKE_UPS).map(move |round| timeout + FIRST_WAKE_UP * (1 << round));
+    let after_timeout = (0..MAX_WAKE_UPS).map(move |n| timeout + FIRST_WAKE_UP * (1 << n));
     before_timeout
         .take_while(move |time| *time < timeout)
         .chain(after_timeout)

@@ -1,19 +1,19 @@
 //! Runs the example in the documentation of `choice.rs`.
 
-use super::steps::{Named, Round, Step};
+use super::steps::{Inquiry, Named, Step};
 use super::subject::Subject;
-use crate::backend::redis::sentinel::choice::RoundKind::{self, EpochCheck, Ordinary};
+use crate::backend::redis::sentinel::choice::InquiryKind::{self, EpochCheck, Ordinary};
 
 const A: u16 = 1;
 const B: u16 = 2;
 const Z: u16 = 3;
 
-fn reply(kind: RoundKind, port: u16, epoch: u64) -> Step {
+fn reply(kind: InquiryKind, port: u16, epoch: u64) -> Step {
     let epoch = Some(epoch);
-    Step::Reply(Round {
+    Step::Reply(Inquiry {
         kind,
         has_majority: port != Z,
-        ..Round::unanimous(Named { port, epoch })
+        ..Inquiry::unanimous(Named { port, epoch })
     })
 }
 

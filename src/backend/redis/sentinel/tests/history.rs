@@ -6,9 +6,9 @@ use std::thread;
 
 use tokio::time::Instant;
 
-use super::steps::{Generator, Named, Round, Step};
+use super::steps::{Generator, Inquiry, Named, Step};
 use super::subject::{Effects, Subject, View};
-use crate::backend::redis::sentinel::choice::RoundKind;
+use crate::backend::redis::sentinel::choice::InquiryKind;
 
 const HISTORIES: u64 = 2000;
 const STEPS: usize = 80;
@@ -18,7 +18,7 @@ pub(super) struct Record {
     pub(super) at: Instant,
     pub(super) step: Step,
     /// The step's reply, unless the locker has to ignore it.
-    pub(super) reply: Option<Round>,
+    pub(super) reply: Option<Inquiry>,
     pub(super) is_shared: bool,
     pub(super) peers: Vec<Option<u64>>,
     /// If the step should adopt a pending epoch, this already has it. E1 then checks that it did.
@@ -49,13 +49,13 @@ impl Record {
         self.before.is_blocked && !self.after.is_blocked && !self.switches()
     }
 
-    pub(super) fn round_began(&self) -> Instant {
+    pub(super) fn inquiry_began(&self) -> Instant {
         self.at - self.reply.expect("the step should be a reply").took
     }
 
     /// Returns whether the step is an epoch check that found nothing new (E1).
     fn only_confirms(&self) -> bool {
-        let is_check = |reply: Round| reply.kind == RoundKind::EpochCheck;
+        let is_check = |reply: Inquiry| reply.kind == InquiryKind::EpochCheck;
         self.reply.is_some_and(is_check) && self.before.master == self.after.master
     }
 
@@ -87,7 +87,7 @@ impl History {
 
     fn generate(seed: u64) -> Self {
         let mut generator = Generator::new(seed);
-        let first = generator.round(Named {
+        let first = generator.inquiry(Named {
             port: 1,
             epoch: Some(2),
         });
@@ -119,8 +119,10 @@ impl History {
         let before = last.map_or(after, |last| last.after);
         let ours = before.master.epoch;
         let reply = match step {
-            Step::Reply(round) => Some(round),
-            Step::PatientReply(round) if ours.is_some() && round.named.epoch > ours => Some(round),
+            Step::Reply(inquiry) => Some(inquiry),
+            Step::PatientReply(inquiry) if ours.is_some() && inquiry.named.epoch > ours => {
+                Some(inquiry)
+            }
             _ => None,
         };
         let overtakes = |record: &&Record| record.accepts() && !record.only_confirms();
@@ -130,16 +132,16 @@ impl History {
             .rfind(overtakes)
             .or(self.records.first());
         let is_latest =
-            |round: &Round| accepted.is_none_or(|it| it.round_began() <= at - round.took);
+            |inquiry: &Inquiry| accepted.is_none_or(|it| it.inquiry_began() <= at - inquiry.took);
         let is_shared =
             matches!(step, Step::AddressIsShared) || last.is_some_and(|it| it.is_shared);
-        let is_ignored_check = |round: &Round| {
-            let may_be_old = round.named.port != before.master.port || round.named.epoch > ours;
-            is_shared && round.kind == RoundKind::EpochCheck && may_be_old
+        let is_ignored_check = |inquiry: &Inquiry| {
+            let may_be_old = inquiry.named.port != before.master.port || inquiry.named.epoch > ours;
+            is_shared && inquiry.kind == InquiryKind::EpochCheck && may_be_old
         };
         let mut record = Record {
             at,
-            reply: reply.filter(|round| is_latest(round) && !is_ignored_check(round)),
+            reply: reply.filter(|inquiry| is_latest(inquiry) && !is_ignored_check(inquiry)),
             is_shared,
             peers: match &step {
                 Step::PeersChanged(epochs) => epochs.clone(),
@@ -185,7 +187,7 @@ impl<'a> Past<'a> {
         self.0.iter().rfind(|record| matches(record))
     }
 
-    pub(super) fn last_reply(self) -> (&'a Record, Round) {
+    pub(super) fn last_reply(self) -> (&'a Record, Inquiry) {
         let record = self.last(|record| record.reply.is_some()).unwrap();
         (record, record.reply.unwrap())
     }

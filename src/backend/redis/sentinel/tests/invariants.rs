@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::history::{History, Past, Record, for_each_step};
-use super::steps::{Named, Round, Step};
+use super::steps::{Inquiry, Named, Step};
 use crate::backend::redis::sentinel::choice::{
-    MAX_FAILOVER, REPORT_LIFETIME, ROUND_REUSE_WINDOW, ROUNDS_FOR_MAJORITY, RoundKind,
+    INQUIRIES_FOR_MAJORITY, INQUIRY_REUSE_WINDOW, InquiryKind, MAX_FAILOVER, REPORT_LIFETIME,
     TIME_TO_CATCH_UP, TIME_TO_CONFIRM,
 };
 
@@ -79,18 +79,18 @@ fn e6_one_sentinel_does_not_send_us_back_to_the_previous_master() {
         if now.falls_back() && last.is_shared && past.predecessor() == Some(port) {
             let since = past.since(|it| it.accepts() || it.switches());
             let replies = since.count(|it| it.reply.is_some_and(|it| it.named.port == port));
-            assert!(replies >= ROUNDS_FOR_MAJORITY as usize);
+            assert!(replies >= INQUIRIES_FOR_MAJORITY as usize);
             assert!(last.peers.len() <= 1);
         }
     });
 }
 
 #[test]
-fn e6_a_reply_for_the_previous_master_is_checked_by_another_round() {
+fn e6_a_reply_for_the_previous_master_is_checked_by_another_inquiry() {
     for_each_step(|now, past| {
         let is_first = now.effects.logs_stale_master;
         if is_first && now.is_shared && past.predecessor() == now.reply.map(|it| it.named.port) {
-            assert_eq!(now.effects.starts_round, now.peers.len() <= 1);
+            assert_eq!(now.effects.starts_inquiry, now.peers.len() <= 1);
         }
     });
 }
@@ -123,7 +123,7 @@ fn e7_e8_a_block_is_lifted_by_a_reply_that_would_have_shown_the_new_master() {
         let (theirs, ours, began) = (
             reply.named.epoch,
             now.before.master.epoch,
-            now.round_began(),
+            now.inquiry_began(),
         );
         let announced = past.last(|it| announces(it) || it.blocks()).unwrap().at;
         let mut is_conclusive = began >= announced;
@@ -169,14 +169,14 @@ fn e9_a_new_locker_learns_of_a_failover_from_its_first_reply() {
 }
 
 #[test]
-fn e10_a_round_is_only_started_for_a_reason() {
+fn e10_an_inquiry_is_only_started_for_a_reason() {
     for_each_step(|now, past| {
         let ours = now.before.master;
-        let starts_round = now.effects.starts_round;
+        let starts_inquiry = now.effects.starts_inquiry;
         match now.step {
-            Step::Promotion(_) => assert!(starts_round),
-            Step::PeerReport { .. } => assert_eq!(starts_round, now.blocks()),
-            Step::NoSentinelAgrees => assert_eq!(starts_round, ours.epoch.is_some()),
+            Step::Promotion(_) => assert!(starts_inquiry),
+            Step::PeerReport { .. } => assert_eq!(starts_inquiry, now.blocks()),
+            Step::NoSentinelAgrees => assert_eq!(starts_inquiry, ours.epoch.is_some()),
             Step::SentinelRecovered(named) => {
                 let latest = now.before.pending.unwrap_or(ours);
                 let are_known = named.epoch.is_some() && latest.epoch.is_some();
@@ -187,45 +187,45 @@ fn e10_a_round_is_only_started_for_a_reason() {
                     now.effects.checks_epoch,
                     are_known && is_news && !is_confirmed
                 );
-                assert!(!starts_round);
+                assert!(!starts_inquiry);
             }
-            Step::Reply(reply) if starts_round => {
+            Step::Reply(reply) if starts_inquiry => {
                 assert!(now.is_shared && past.predecessor() == Some(reply.named.port));
                 let since = past.since(|it| it.accepts() || it.switches());
-                let rounds = since.count(|it| it.reply.is_some() && it.effects.starts_round);
-                assert!(rounds < ROUNDS_FOR_MAJORITY as usize);
+                let inquiries = since.count(|it| it.reply.is_some() && it.effects.starts_inquiry);
+                assert!(inquiries < INQUIRIES_FOR_MAJORITY as usize);
             }
-            _ => assert!(!starts_round),
+            _ => assert!(!starts_inquiry),
         }
     });
 }
 
 #[test]
-fn e10_rounds_are_only_repeated_behind_a_shared_address_after_an_announcement() {
+fn e10_inquiries_are_only_repeated_behind_a_shared_address_after_an_announcement() {
     for_each_step(|now, past| {
         let announcement = || past.last(|it| announces(it) || it.blocks()).unwrap();
         let is_recent = || now.at < announcement().at + TIME_TO_CATCH_UP;
         if now.after.is_blocked {
-            assert_eq!(now.after.round_pause.is_some(), now.is_shared);
-        } else if now.after.round_pause.is_some() {
+            assert_eq!(now.after.inquiry_pause.is_some(), now.is_shared);
+        } else if now.after.inquiry_pause.is_some() {
             assert!(now.is_shared && is_recent());
         } else if now.lifts_block() && now.is_shared && is_recent() {
             let epochs = [now.before.master.epoch, now.reply.unwrap().named.epoch];
-            assert!(epochs.contains(&None), "rounds should outlast the block");
+            assert!(epochs.contains(&None), "inquiries should outlast the block");
         }
-        let in_background = now.after.master.epoch.and(now.after.round_pause);
-        assert_eq!(now.after.background_round_pause, in_background);
-        assert_ne!(now.after.round_pause, Some(Duration::ZERO));
+        let in_background = now.after.master.epoch.and(now.after.inquiry_pause);
+        assert_eq!(now.after.background_inquiry_pause, in_background);
+        assert_ne!(now.after.inquiry_pause, Some(Duration::ZERO));
     });
 }
 
 #[test]
-fn e10_a_connection_only_skips_its_round_just_after_another_one() {
+fn e10_a_connection_only_skips_its_inquiry_just_after_another_one() {
     for_each_step(|now, past| {
         let is_update = |it: &Record| it.reply.is_some() || it.switches();
         let is_recent =
-            is_update(now) || now.at < past.last(is_update).unwrap().at + ROUND_REUSE_WINDOW;
-        assert_eq!(now.after.reuses_round, is_recent && !now.after.is_blocked);
+            is_update(now) || now.at < past.last(is_update).unwrap().at + INQUIRY_REUSE_WINDOW;
+        assert_eq!(now.after.reuses_inquiry, is_recent && !now.after.is_blocked);
     });
 }
 
@@ -240,9 +240,9 @@ fn e10_the_first_failover_of_recreated_sentinels_is_followed() {
             .push(Step::SentinelRecovered(recreated))
             .checks_epoch
         {
-            history.push(Step::Reply(Round {
-                kind: RoundKind::EpochCheck,
-                ..Round::unanimous(recreated)
+            history.push(Step::Reply(Inquiry {
+                kind: InquiryKind::EpochCheck,
+                ..Inquiry::unanimous(recreated)
             }));
         }
         history.push(Step::Promotion(port));
@@ -250,7 +250,7 @@ fn e10_the_first_failover_of_recreated_sentinels_is_followed() {
             port: port % 3 + 1,
             epoch: Some(1),
         };
-        history.push(Step::Reply(Round::unanimous(promoted)));
+        history.push(Step::Reply(Inquiry::unanimous(promoted)));
         assert_eq!(history.view().master, promoted);
     }
 }
@@ -261,12 +261,12 @@ fn e11_sentinels_that_agree_are_followed_within_a_bounded_time() {
     for mut history in History::all() {
         let agreed = history.view().master.port;
         let named = history.generator.named(history.view().master);
-        for attempt in 0..WAITS + ROUNDS_FOR_MAJORITY {
+        for attempt in 0..WAITS + INQUIRIES_FOR_MAJORITY {
             let has_peers = !history.records.last().unwrap().peers.is_empty();
             if has_peers && history.push(Step::PeerReport { agreed, named }).drops_peer {
                 history.push(Step::PeersChanged(Vec::new()));
             }
-            history.push(Step::Reply(Round::unanimous(named)));
+            history.push(Step::Reply(Inquiry::unanimous(named)));
             let ours = history.view().master.port;
             if ours != named.port {
                 history.push(Step::ConnectionFailed(ours));
@@ -283,7 +283,7 @@ fn e11_sentinels_that_agree_are_followed_within_a_bounded_time() {
 #[test]
 fn e12_an_epoch_check_only_leaves_a_lower_epoch_pending() {
     for_each_step(|now, _| {
-        let check = now.reply.filter(|it| it.kind == RoundKind::EpochCheck);
+        let check = now.reply.filter(|it| it.kind == InquiryKind::EpochCheck);
         if check.is_some() && has_lower_epoch(now) && !now.after.is_blocked {
             assert_eq!(now.after.master, now.before.master);
         }
@@ -317,10 +317,10 @@ fn has_lower_epoch(record: &Record) -> bool {
         .is_some_and(|reply| reply.named.epoch < record.before.master.epoch)
 }
 
-/// Returns the last switch, if sentinels could still be lagging when the round of `reply` began.
+/// Returns the last switch, if sentinels could still be lagging when the inquiry of `reply` began.
 fn recent_switch<'a>(reply: &Record, past: Past<'a>) -> Option<&'a Record> {
     past.last(Record::switches)
-        .filter(|switch| reply.round_began() < switch.at + TIME_TO_CATCH_UP)
+        .filter(|switch| reply.inquiry_began() < switch.at + TIME_TO_CATCH_UP)
 }
 
 fn is_failover(switch: &Record) -> bool {

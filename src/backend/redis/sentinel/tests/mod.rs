@@ -1,4 +1,4 @@
-//! Tests how rounds and announcements change the known master, and how long finding it takes.
+//! Tests how inquiries and announcements change the known master, and how long finding it takes.
 
 mod example;
 mod history;
@@ -14,7 +14,7 @@ use tokio::time::timeout_at;
 use super::*;
 use crate::backend::Grant;
 use crate::backend::redis::sentinel::choice::{
-    MAX_FAILOVER, ROUNDS_FOR_MAJORITY, TIME_TO_CATCH_UP, TIME_TO_CONFIRM,
+    INQUIRIES_FOR_MAJORITY, MAX_FAILOVER, TIME_TO_CATCH_UP, TIME_TO_CONFIRM,
 };
 use crate::backend::redis::sentinel::epoch::Epoch;
 use crate::util::dns::Resolver;
@@ -66,19 +66,19 @@ fn server(port: u16) -> String {
     format!("mymaster at 127.0.0.1:{port}")
 }
 
-fn update(sentinels: &Sentinels, round_began: Instant, reported: &ReportedMaster) {
-    let reply = sentinels.to_reply(RoundKind::Ordinary, round_began, reported);
+fn update(sentinels: &Sentinels, inquiry_began: Instant, reported: &ReportedMaster) {
+    let reply = sentinels.to_reply(InquiryKind::Ordinary, inquiry_began, reported);
     sentinels.handle(Event::Reply(reply));
 }
 
 #[test]
-fn only_a_newer_round_with_a_different_master_changes_the_server() {
+fn only_a_newer_inquiry_with_a_different_master_changes_the_server() {
     let (sentinels, connections, server_changes) = sentinels();
     let start = Instant::now();
-    let name = |round, port| {
+    let name = |inquiry, port| {
         update(
             &sentinels,
-            start + Duration::from_secs(round),
+            start + Duration::from_secs(inquiry),
             &reported(port),
         );
         let server = connections.connector.current_server().to_string();
@@ -97,17 +97,17 @@ fn only_a_newer_round_with_a_different_master_changes_the_server() {
     assert_eq!(
         name(4, 2),
         (server(2), 1),
-        "a newer round with another master must change the server"
+        "a newer inquiry with another master must change the server"
     );
     assert_eq!(
         name(2, 1),
         (server(2), 1),
-        "the result of an older round must be ignored"
+        "the result of an older inquiry must be ignored"
     );
 }
 
 #[test]
-fn an_announced_promotion_counts_until_a_later_round_has_ended() {
+fn an_announced_promotion_counts_until_a_later_inquiry_has_ended() {
     let (sentinels, _connections, server_changes) = sentinels();
     let before = Instant::now() - Duration::from_secs(1);
     update(&sentinels, before, &reported(1));
@@ -146,7 +146,7 @@ async fn late_announcements_do_not_count_against_the_new_master() {
 fn behind_one_address() -> Arc<Sentinels> {
     let (sentinels, ..) = sentinels();
     sentinels.handle(Event::AddressIsShared);
-    round(&sentinels, 1, 0);
+    inquiry(&sentinels, 1, 0);
     sentinels
 }
 
@@ -158,31 +158,31 @@ fn replaced_according_to_peer(sentinels: &Sentinels) {
     sentinels.handle(Event::PeerDisagrees { agreed, named });
 }
 
-fn round(sentinels: &Sentinels, port: u16, epoch: u64) {
+fn inquiry(sentinels: &Sentinels, port: u16, epoch: u64) {
     let mut reply = reported(port);
     reply.address.epoch = Epoch::Known(epoch);
     update(sentinels, Instant::now(), &reply);
 }
 
 #[tokio::test(start_paused = true)]
-async fn p1_behind_one_address_rounds_are_repeated_before_an_announcement_counts_as_late() {
+async fn p1_behind_one_address_inquiries_are_repeated_before_an_announcement_counts_as_late() {
     let sentinels = behind_one_address();
     sentinels.handle(Event::Promotion { old: &server(1) });
     sleep(TIME_TO_CONFIRM / 2).await;
-    round(&sentinels, 1, 0);
+    inquiry(&sentinels, 1, 0);
     assert!(!sentinels.is_current(&server(1)));
-    assert!(sentinels.round_pause().is_some());
+    assert!(sentinels.inquiry_pause().is_some());
 
     sleep(TIME_TO_CONFIRM / 2).await;
-    round(&sentinels, 1, 0);
+    inquiry(&sentinels, 1, 0);
     assert!(sentinels.is_current(&server(1)));
-    assert!(sentinels.round_pause().is_some());
+    assert!(sentinels.inquiry_pause().is_some());
     sleep(TIME_TO_CATCH_UP).await;
-    assert_eq!(sentinels.round_pause(), None);
+    assert_eq!(sentinels.inquiry_pause(), None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_one_round_settles_a_late_announcement_if_it_is_slow_or_shows_a_failback() {
+async fn p13_one_inquiry_settles_a_late_announcement_if_it_is_slow_or_shows_a_failback() {
     for (duration, epoch) in [(TIME_TO_CONFIRM, 0), (TIME_TO_CONFIRM / 10, 2)] {
         let sentinels = behind_one_address();
         sentinels.handle(Event::Promotion { old: &server(1) });
@@ -199,13 +199,13 @@ async fn p13_one_round_settles_a_late_announcement_if_it_is_slow_or_shows_a_fail
 }
 
 #[tokio::test(start_paused = true)]
-async fn p1_the_old_master_is_no_fallback_while_some_rounds_name_the_new_one() {
+async fn p1_the_old_master_is_no_fallback_while_some_inquiries_name_the_new_one() {
     let sentinels = behind_one_address();
     for _ in 0..3 {
-        round(&sentinels, 2, 1);
+        inquiry(&sentinels, 2, 1);
         sleep(TIME_TO_CATCH_UP).await;
-        for _ in 1..ROUNDS_FOR_MAJORITY {
-            round(&sentinels, 1, 0);
+        for _ in 1..INQUIRIES_FOR_MAJORITY {
+            inquiry(&sentinels, 1, 0);
             sentinels.on_unavailable(&server(2));
             assert!(sentinels.is_current(&server(2)));
         }
@@ -216,11 +216,11 @@ async fn p1_the_old_master_is_no_fallback_while_some_rounds_name_the_new_one() {
 async fn p1_a_lagging_sentinel_does_not_undo_a_failover_but_reinstalled_ones_do() {
     let sentinels = behind_one_address();
     sentinels.handle(Event::Promotion { old: &server(1) });
-    round(&sentinels, 2, 1);
+    inquiry(&sentinels, 2, 1);
     for expected in [2, 1] {
         sleep(TIME_TO_CATCH_UP / 2).await;
-        for _ in 0..ROUNDS_FOR_MAJORITY {
-            round(&sentinels, 1, 0);
+        for _ in 0..INQUIRIES_FOR_MAJORITY {
+            inquiry(&sentinels, 1, 0);
         }
         sentinels.on_unavailable(&server(2));
         assert!(sentinels.is_current(&server(expected)));
@@ -230,19 +230,19 @@ async fn p1_a_lagging_sentinel_does_not_undo_a_failover_but_reinstalled_ones_do(
 #[tokio::test(start_paused = true)]
 async fn p1_a_lagging_sentinel_does_not_undo_a_failover_by_reinstalled_ones() {
     let sentinels = behind_one_address();
-    round(&sentinels, 1, 5);
+    inquiry(&sentinels, 1, 5);
     sentinels.handle(Event::Promotion { old: &server(1) });
-    round(&sentinels, 2, 1);
+    inquiry(&sentinels, 2, 1);
     sentinels.on_unavailable(&server(1));
-    for _ in 0..ROUNDS_FOR_MAJORITY {
-        round(&sentinels, 1, 0);
+    for _ in 0..INQUIRIES_FOR_MAJORITY {
+        inquiry(&sentinels, 1, 0);
     }
     sentinels.on_unavailable(&server(2));
     assert!(sentinels.is_current(&server(2)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn p1_rounds_are_not_repeated_once_the_replies_have_no_epoch() {
+async fn p1_inquiries_are_not_repeated_once_the_replies_have_no_epoch() {
     for (before, after) in [(Some(1), 1), (Some(1), 2), (None, 1), (None, 2)] {
         let sentinels = behind_one_address();
         if let Some(port) = before {
@@ -250,23 +250,23 @@ async fn p1_rounds_are_not_repeated_once_the_replies_have_no_epoch() {
         }
         sentinels.handle(Event::Promotion { old: &server(1) });
         update(&sentinels, Instant::now(), &reported(after));
-        let pause = sentinels.round_pause();
+        let pause = sentinels.inquiry_pause();
         assert_eq!(pause, None, "{before:?}, {after}");
         assert!(sentinels.recently_named().is_some());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn rounds_without_an_epoch_are_paced_while_a_peer_blocks_the_master() {
+async fn inquiries_without_an_epoch_are_paced_while_a_peer_blocks_the_master() {
     let sentinels = behind_one_address();
     replaced_according_to_peer(&sentinels);
     update(&sentinels, Instant::now(), &reported(1));
     assert!(!sentinels.is_current(&server(1)));
-    assert!(sentinels.round_pause().is_some());
+    assert!(sentinels.inquiry_pause().is_some());
 }
 
 #[tokio::test(start_paused = true)]
-async fn p1_rounds_are_only_repeated_in_the_background_if_we_know_an_epoch() {
+async fn p1_inquiries_are_only_repeated_in_the_background_if_we_know_an_epoch() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://{}/", silent.local_addr().unwrap());
     for epoch in [Epoch::Unknown, Epoch::Known(0)] {
@@ -275,13 +275,13 @@ async fn p1_rounds_are_only_repeated_in_the_background_if_we_know_an_epoch() {
         let mut reply = reported(1);
         reply.address.epoch = epoch;
         update(&sentinels, Instant::now(), &reply);
-        // Skip the actions, which would start the first round.
+        // Skip the actions, which would start the first inquiry.
         let promotion = Event::Promotion { old: &server(1) };
         let _ = sentinels.choice.lock().handle(promotion, Instant::now());
         let end = Instant::now() + TIME_TO_CONFIRM;
         let _ = timeout_at(end, listen::query_on_hints(&sentinels)).await;
         assert_eq!(
-            sentinels.first_round_started.initialized(),
+            sentinels.first_inquiry_started.initialized(),
             epoch.is_known()
         );
     }
@@ -292,7 +292,7 @@ async fn an_announced_failback_is_followed_immediately() {
     let sentinels = behind_one_address();
     for (from, to, epoch) in [(1, 2, 1), (2, 1, 2)] {
         sentinels.handle(Event::Promotion { old: &server(from) });
-        round(&sentinels, to, epoch);
+        inquiry(&sentinels, to, epoch);
         assert!(sentinels.is_current(&server(to)));
     }
 }
@@ -303,7 +303,7 @@ async fn a_peer_only_blocks_the_master_until_a_failback_or_until_it_falls_silent
         let sentinels = behind_one_address();
         replaced_according_to_peer(&sentinels);
         sleep(Duration::from_secs(time)).await;
-        round(&sentinels, 1, epoch);
+        inquiry(&sentinels, 1, epoch);
         assert_eq!(sentinels.is_current(&server(1)), is_usable);
     }
 }
@@ -312,7 +312,7 @@ async fn a_peer_only_blocks_the_master_until_a_failback_or_until_it_falls_silent
 #[tokio::test(start_paused = true)]
 async fn p1_we_keep_listening_to_a_peer_that_is_slow_to_hear_of_a_failover() {
     let sentinels = behind_one_address();
-    round(&sentinels, 2, 1);
+    inquiry(&sentinels, 2, 1);
     let is_dropped = || {
         let mut named = sentinels.master_at(&reported(1).address);
         named.epoch = Epoch::Known(0);
@@ -328,27 +328,30 @@ async fn p1_we_keep_listening_to_a_peer_that_is_slow_to_hear_of_a_failover() {
 #[tokio::test(start_paused = true)]
 async fn p13_falling_back_to_a_dead_server_does_not_delay_following_recreated_sentinels() {
     let sentinels = behind_one_address();
-    round(&sentinels, 1, 5);
+    inquiry(&sentinels, 1, 5);
     // A stale sentinel answers first, and its master is gone too.
-    round(&sentinels, 2, 4);
+    inquiry(&sentinels, 2, 4);
     sentinels.on_unavailable(&server(1));
     assert!(sentinels.is_current(&server(2)));
 
-    round(&sentinels, 3, 0);
+    inquiry(&sentinels, 3, 0);
     sentinels.on_unavailable(&server(2));
     assert!(sentinels.is_current(&server(3)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_announcement_that_no_round_confirms_does_not_flood_the_sentinels() {
+async fn an_announcement_that_no_inquiry_confirms_does_not_flood_the_sentinels() {
     let sentinels = behind_one_address();
     sentinels.handle(Event::Promotion { old: &server(1) });
-    let (end, mut rounds) = (Instant::now() + Duration::from_secs(60), 0);
+    let (end, mut inquiries) = (Instant::now() + Duration::from_secs(60), 0);
     while Instant::now() < end {
-        sleep(sentinels.round_pause().unwrap()).await;
-        rounds += 1;
+        sleep(sentinels.inquiry_pause().unwrap()).await;
+        inquiries += 1;
     }
-    assert!(rounds < 200, "{rounds} rounds in a minute are too many");
+    assert!(
+        inquiries < 200,
+        "{inquiries} inquiries in a minute are too many"
+    );
 }
 
 /// Returns whether DNS counts as slow after these lookups. Each row has the milliseconds that the

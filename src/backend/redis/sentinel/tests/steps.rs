@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use crate::backend::redis::sentinel::choice::RoundKind;
+use crate::backend::redis::sentinel::choice::InquiryKind;
 
 /// These add up to times just below, at and above each limit.
 const WAIT_MILLIS: [u64; 11] = [1, 10, 99, 100, 499, 500, 1000, 2000, 2999, 4999, 5000];
-const ROUND_MILLIS: [u64; 8] = [0, 0, 0, 0, 1, 50, 500, 3000];
+const INQUIRY_MILLIS: [u64; 8] = [0, 0, 0, 0, 1, 50, 500, 3000];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Addresses {
@@ -24,19 +24,19 @@ pub(super) struct Named {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Round {
+pub(super) struct Inquiry {
     pub(super) named: Named,
-    pub(super) kind: RoundKind,
+    pub(super) kind: InquiryKind,
     pub(super) took: Duration,
     pub(super) has_majority: bool,
     pub(super) is_failing_over: bool,
 }
 
-impl Round {
+impl Inquiry {
     pub(super) fn unanimous(named: Named) -> Self {
         Self {
             named,
-            kind: RoundKind::Ordinary,
+            kind: InquiryKind::Ordinary,
             took: Duration::ZERO,
             has_majority: true,
             is_failing_over: false,
@@ -48,8 +48,8 @@ impl Round {
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     Wait(Duration),
-    Reply(Round),
-    PatientReply(Round),
+    Reply(Inquiry),
+    PatientReply(Inquiry),
     ConnectionFailed(u16),
     FailoverBegun(u16),
     Promotion(u16),
@@ -85,14 +85,14 @@ impl Generator {
     pub(super) fn steps(&mut self, ours: Named) -> Vec<Step> {
         let step = match self.rng.u8(..21) {
             0..4 => Step::Wait(self.duration(&WAIT_MILLIS)),
-            4..8 => Step::Reply(self.round(ours)),
-            8 => Step::PatientReply(self.round(ours)),
+            4..8 => Step::Reply(self.inquiry(ours)),
+            8 => Step::PatientReply(self.inquiry(ours)),
             9..11 => Step::ConnectionFailed(self.port(ours)),
             11 => Step::FailoverBegun(self.port(ours)),
             12..14 => Step::Promotion(self.port(ours)),
             14 => Step::SentinelRecovered(self.named(ours)),
             15 => return self.repeated_reply(ours),
-            _ if self.addresses == Addresses::Three => Step::Reply(self.round(ours)),
+            _ if self.addresses == Addresses::Three => Step::Reply(self.inquiry(ours)),
             _ if !self.is_shared => {
                 self.is_shared = true;
                 Step::AddressIsShared
@@ -107,14 +107,14 @@ impl Generator {
         vec![step]
     }
 
-    pub(super) fn round(&mut self, ours: Named) -> Round {
-        Round {
+    pub(super) fn inquiry(&mut self, ours: Named) -> Inquiry {
+        Inquiry {
             named: self.named(ours),
             kind: match self.rng.u8(..4) {
-                0 => RoundKind::EpochCheck,
-                _ => RoundKind::Ordinary,
+                0 => InquiryKind::EpochCheck,
+                _ => InquiryKind::Ordinary,
             },
-            took: self.duration(&ROUND_MILLIS),
+            took: self.duration(&INQUIRY_MILLIS),
             has_majority: self.addresses == Addresses::One || self.rng.bool(),
             is_failing_over: self.rng.u8(..5) == 0,
         }
@@ -129,9 +129,9 @@ impl Generator {
 
     /// Independent steps would hardly ever repeat a reply often enough for E6, and after E5 has ended.
     fn repeated_reply(&mut self, ours: Named) -> Vec<Step> {
-        let mut steps = vec![Step::Reply(self.round(ours)); self.rng.usize(10..14)];
+        let mut steps = vec![Step::Reply(self.inquiry(ours)); self.rng.usize(10..14)];
         if self.rng.bool() {
-            steps.insert(steps.len() / 2, Step::Reply(Round::unanimous(ours)));
+            steps.insert(steps.len() / 2, Step::Reply(Inquiry::unanimous(ours)));
         }
         if self.rng.bool() {
             steps.insert(0, Step::Wait(Duration::from_secs(10)));

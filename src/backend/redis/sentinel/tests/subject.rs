@@ -5,7 +5,7 @@ use std::time::Duration;
 use redis::ConnectionAddr;
 use tokio::time::Instant;
 
-use super::steps::{Named, Round, Step};
+use super::steps::{Inquiry, Named, Step};
 use crate::backend::redis::dial::endpoint::FoundServer;
 use crate::backend::redis::sentinel::choice::{Action, Event, Master, MasterChoice, Reply};
 use crate::backend::redis::sentinel::epoch::Epoch;
@@ -17,16 +17,16 @@ pub(super) struct View {
     /// Our master in the pending epoch.
     pub(super) pending: Option<Named>,
     pub(super) is_blocked: bool,
-    pub(super) reuses_round: bool,
+    pub(super) reuses_inquiry: bool,
     pub(super) held_back_for: Option<Duration>,
-    pub(super) round_pause: Option<Duration>,
-    pub(super) background_round_pause: Option<Duration>,
+    pub(super) inquiry_pause: Option<Duration>,
+    pub(super) background_inquiry_pause: Option<Duration>,
 }
 
 /// What a step makes the locker do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Effects {
-    pub(super) starts_round: bool,
+    pub(super) starts_inquiry: bool,
     pub(super) checks_epoch: bool,
     pub(super) closes_connections: bool,
     pub(super) drops_peer: bool,
@@ -58,8 +58,8 @@ impl Subject {
                 self.now += time;
                 return effects;
             }
-            Step::Reply(round) => Event::Reply(self.reply(round)),
-            Step::PatientReply(round) => Event::PatientReply(self.reply(round)),
+            Step::Reply(inquiry) => Event::Reply(self.reply(inquiry)),
+            Step::PatientReply(inquiry) => Event::PatientReply(self.reply(inquiry)),
             Step::ConnectionFailed(port) => Event::ConnectionFailed { server: name(port) },
             Step::FailoverBegun(port) => Event::FailoverBegun { old: name(port) },
             Step::Promotion(port) => Event::Promotion { old: name(port) },
@@ -81,7 +81,7 @@ impl Subject {
         };
         for action in self.choice.handle(event, self.now) {
             match action {
-                Action::StartRound => effects.starts_round = true,
+                Action::StartInquiry => effects.starts_inquiry = true,
                 Action::CheckEpoch => effects.checks_epoch = true,
                 Action::CloseConnections => effects.closes_connections = true,
                 Action::DropPeer => effects.drops_peer = true,
@@ -105,20 +105,20 @@ impl Subject {
                 .map(number)
                 .map(|epoch| Named { port, epoch }),
             is_blocked: !choice.is_usable(name),
-            reuses_round: choice.recently_named(now).is_some(),
+            reuses_inquiry: choice.recently_named(now).is_some(),
             held_back_for: choice.failover_ends_by(now).map(|end| end - now),
-            round_pause: choice.round_pause(now),
-            background_round_pause: choice.background_round_pause(now),
+            inquiry_pause: choice.inquiry_pause(now),
+            background_inquiry_pause: choice.background_inquiry_pause(now),
         })
     }
 
-    fn reply(&self, round: Round) -> Reply {
+    fn reply(&self, inquiry: Inquiry) -> Reply {
         Reply {
-            named: master(round.named),
-            round_kind: round.kind,
-            round_began: self.now - round.took,
-            has_majority: round.has_majority,
-            is_failing_over: round.is_failing_over,
+            named: master(inquiry.named),
+            inquiry_kind: inquiry.kind,
+            inquiry_began: self.now - inquiry.took,
+            has_majority: inquiry.has_majority,
+            is_failing_over: inquiry.is_failing_over,
         }
     }
 }

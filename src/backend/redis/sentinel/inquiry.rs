@@ -1,4 +1,4 @@
-//! Runs a round, which queries all listed sentinels concurrently and picks the best answer.
+//! Runs an inquiry, which queries all listed sentinels concurrently and picks the best answer.
 
 use std::cmp::Reverse;
 use std::io;
@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::backend::fan_out::FanOut;
 use crate::backend::redis::dial::endpoint::FoundServer;
 use crate::backend::redis::sentinel::Sentinels;
-use crate::backend::redis::sentinel::choice::{Event, RoundKind};
+use crate::backend::redis::sentinel::choice::{Event, InquiryKind};
 use crate::backend::redis::sentinel::client::{
     MasterAddress, QueryError, ReportedMaster, Sentinel,
 };
@@ -18,25 +18,25 @@ use crate::backend::redis::sentinel::epoch::Epoch;
 use crate::error::Fault;
 use crate::util::task::spawn_boxed;
 
-/// How long we keep accepting late replies after a round has ended.
+/// How long we keep accepting late replies after an inquiry has ended.
 const LATE_REPLY_WINDOW: Duration = Duration::from_secs(1);
 /// How long to wait for the remaining sentinels after the first one has reported a master.
 const WAIT_FOR_OTHER_SENTINELS: Duration = Duration::from_millis(50);
 
-/// The requests that were still pending when a round ended.
+/// The requests that were still pending when an inquiry ended.
 type OutstandingReplies = FanOut<Result<ReportedMaster, QueryError>>;
 
 impl Sentinels {
     /// Queries the sentinels for the master and returns the server to use.
     pub(super) async fn query_master(
         self: &Arc<Self>,
-        kind: RoundKind,
+        kind: InquiryKind,
         deadline: Instant,
     ) -> Result<FoundServer, Fault> {
         let began = Instant::now();
-        let _ = self.first_round_started.set(());
+        let _ = self.first_inquiry_started.set(());
         let known_epoch = self.choice.lock().epoch();
-        let (reply, late) = self.run_round(kind, known_epoch, deadline).await?;
+        let (reply, late) = self.run_inquiry(kind, known_epoch, deadline).await?;
         let is_placeholder = self.is_placeholder(&reply);
         if !is_placeholder {
             self.handle(Event::Reply(self.to_reply(kind, began, &reply)));
@@ -60,11 +60,11 @@ impl Sentinels {
         })
     }
 
-    /// Waits for the sentinels that had not replied when the round ended. One of them may be the
+    /// Waits for the sentinels that had not replied when the inquiry ended. One of them may be the
     /// only one that knows about a failover.
     async fn read_late_replies(
         self: Arc<Self>,
-        kind: RoundKind,
+        kind: InquiryKind,
         began: Instant,
         mut epoch: Epoch,
         mut late: OutstandingReplies,
@@ -87,9 +87,9 @@ impl Sentinels {
     /// A reply with an epoch lower than `known_epoch` may come from a sentinel that is partitioned
     /// from the others. If those are the only replies so far, we wait for a better one until half
     /// of the time before `deadline` has passed. The same goes for a possible placeholder.
-    async fn run_round(
+    async fn run_inquiry(
         self: &Arc<Self>,
-        kind: RoundKind,
+        kind: InquiryKind,
         known_epoch: Epoch,
         deadline: Instant,
     ) -> Result<(ReportedMaster, OutstandingReplies), Fault> {
@@ -100,20 +100,20 @@ impl Sentinels {
             let this = Arc::clone(self);
             fan_out.push(number, async move {
                 let reply = this.query(&sentinel, deadline).await;
-                // A round may have had little time, so only `check_while_suspect` records timeouts.
+                // An inquiry may have had little time, so only `check_while_suspect` records timeouts.
                 // An epoch check records nothing, for the reason given there.
-                if kind == RoundKind::Ordinary && !matches!(reply, Err(QueryError::TimedOut)) {
+                if kind == InquiryKind::Ordinary && !matches!(reply, Err(QueryError::TimedOut)) {
                     this.record_health(&sentinel, reply.as_ref());
                 }
                 reply
             });
         }
-        // Until a sentinel has named a master, the round lasts as long as its queries.
-        let mut round_ends = None;
+        // Until a sentinel has named a master, the inquiry lasts as long as its queries.
+        let mut inquiry_ends = None;
         let mut may_all_be_stale = true;
         let mut named: Vec<(usize, ReportedMaster)> = Vec::new();
         let mut errors: Vec<_> = self.all.iter().map(|_| QueryError::TimedOut).collect();
-        while let Some((number, reply)) = next_reply(&mut fan_out, round_ends).await {
+        while let Some((number, reply)) = next_reply(&mut fan_out, inquiry_ends).await {
             match &reply {
                 Err(error) if error.is_timeout() => self.all[number].mark_unresponsive(),
                 _ => self.all[number].on_reply(),
@@ -127,7 +127,7 @@ impl Sentinels {
                     } else {
                         Instant::now() + WAIT_FOR_OTHER_SENTINELS
                     };
-                    round_ends = Some(wait_until.min(round_ends.unwrap_or(wait_until)));
+                    inquiry_ends = Some(wait_until.min(inquiry_ends.unwrap_or(wait_until)));
                     named.push((number, reply));
                 }
                 Err(error) => errors[number] = error,
@@ -151,7 +151,7 @@ impl Sentinels {
             Ok(reply) if self.is_placeholder(reply) => {
                 sentinel.record(Err(&QueryError::Placeholder))
             }
-            // We can only tell once the round has chosen a master, so ask again later.
+            // We can only tell once the inquiry has chosen a master, so ask again later.
             Ok(reply) if reply.may_be_placeholder => {
                 sentinel.record(Ok(()));
                 sentinel.mark_suspect();
@@ -160,7 +160,7 @@ impl Sentinels {
         }
     }
 
-    /// Builds the fault for a round in which no sentinel reported a master, listing each sentinel's
+    /// Builds the fault for an inquiry in which no sentinel reported a master, listing each sentinel's
     /// error.
     fn no_master(&self, errors: &[QueryError]) -> Fault {
         let reasons = self.all.iter().zip(errors);
@@ -175,9 +175,12 @@ impl Sentinels {
     }
 }
 
-/// Waits for the next reply in a round, unless the round ends first.
-async fn next_reply<T>(replies: &mut FanOut<T>, round_ends: Option<Instant>) -> Option<(usize, T)> {
-    match round_ends {
+/// Waits for the next reply in an inquiry, unless the inquiry ends first.
+async fn next_reply<T>(
+    replies: &mut FanOut<T>,
+    inquiry_ends: Option<Instant>,
+) -> Option<(usize, T)> {
+    match inquiry_ends {
         Some(end) => timeout_at(end, replies.next()).await.ok()?,
         None => replies.next().await,
     }

@@ -1,4 +1,4 @@
-//! Decides what a call that will not wait does after it has lost a round and released its votes.
+//! Decides what a call that will not wait does after it has lost a ballot and released its votes.
 //! [`split_vote`](super::split_vote) describes the protocol, and does the I/O.
 //!
 //! The first case that applies decides:
@@ -8,14 +8,14 @@
 //! | another value has a majority | `ReportHolder` | the lock is taken |
 //! | the claim has ended, and a skipped server may have voted | `EndUndecided` | the others may have taken us for the holder |
 //! | the claim has ended, or the time is up | `GiveUp` | the claim cannot ask again |
-//! | a vote arrived after the round | `AskNow` | we may have looked like the holder, and that vote blocks the others |
+//! | a vote arrived after the ballot | `AskNow` | we may have looked like the holder, and that vote blocks the others |
 //! | a skipped server has just recovered | `AskAfterPause` | its reply may show that we should not have yielded |
-//! | we [may have looked like the holder](LostRound::may_have_looked_like_holder) | `AskAfterPause` | the others may have given up |
+//! | we [may have looked like the holder](LostBallot::may_have_looked_like_holder) | `AskAfterPause` | the others may have given up |
 //! | otherwise | `GiveUp` | an earlier call will win |
 
-/// What a call knows once it has released the votes of a round that it lost.
+/// What a call knows once it has released the votes of a ballot that it lost.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LostRound {
+pub(super) struct LostBallot {
     /// Whether the replies show no value with a majority.
     pub(super) is_split: bool,
     /// Whether a server has voted for a call that may give up soon.
@@ -31,14 +31,14 @@ pub(super) struct LostRound {
     pub(super) recovery: Recovery,
 }
 
-/// Whether any of the servers that the first round skipped has recovered.
+/// Whether any of the servers that the first ballot skipped has recovered.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Recovery {
     /// No server was skipped, or they have all had time to reply.
     No,
     /// None has replied, but their requests have not timed out either.
     Possible,
-    /// One was found to have recovered after this round.
+    /// One was found to have recovered after this ballot.
     JustSeen,
     SeenEarlier,
 }
@@ -55,7 +55,7 @@ pub(super) enum NextStep {
     AskAfterPause,
 }
 
-impl LostRound {
+impl LostBallot {
     pub(super) fn next_step(self) -> NextStep {
         if !self.is_split {
             NextStep::ReportHolder
@@ -92,8 +92,8 @@ mod tests {
     use super::Recovery::*;
     use super::*;
 
-    /// A round that was lost to an earlier call, with every server replying in time.
-    const LOST: LostRound = LostRound {
+    /// A ballot that was lost to an earlier call, with every server replying in time.
+    const LOST: LostBallot = LostBallot {
         is_split: true,
         shows_rank: true,
         has_time: true,
@@ -108,23 +108,23 @@ mod tests {
     fn the_first_case_that_applies_decides() {
         #[rustfmt::skip]
         let cases = [
-            (ReportHolder, LostRound { is_split: false, has_ended: true, recovery: Possible, ..LOST }),
-            (EndUndecided, LostRound { has_ended: true, recovery: Possible, has_time: false, ..LOST }),
-            (EndUndecided, LostRound { has_ended: true, recovery: JustSeen, ..LOST }),
-            (EndUndecided, LostRound { has_ended: true, recovery: SeenEarlier, ..LOST }),
-            (GiveUp, LostRound { has_ended: true, has_late_vote: true, ..LOST }),
-            (GiveUp, LostRound { has_time: false, has_late_vote: true, ..LOST }),
-            (AskNow, LostRound { has_late_vote: true, recovery: JustSeen, ..LOST }),
-            (AskAfterPause, LostRound { recovery: JustSeen, ..LOST }),
-            (AskAfterPause, LostRound { recovery: SeenEarlier, has_had_majority: true, ..LOST }),
-            (AskAfterPause, LostRound { replaces_undecided: true, ..LOST }),
-            (GiveUp, LostRound { replaces_undecided: true, shows_rank: false, ..LOST }),
-            (GiveUp, LostRound { recovery: Possible, has_had_majority: true, ..LOST }),
-            (GiveUp, LostRound { recovery: SeenEarlier, ..LOST }),
+            (ReportHolder, LostBallot { is_split: false, has_ended: true, recovery: Possible, ..LOST }),
+            (EndUndecided, LostBallot { has_ended: true, recovery: Possible, has_time: false, ..LOST }),
+            (EndUndecided, LostBallot { has_ended: true, recovery: JustSeen, ..LOST }),
+            (EndUndecided, LostBallot { has_ended: true, recovery: SeenEarlier, ..LOST }),
+            (GiveUp, LostBallot { has_ended: true, has_late_vote: true, ..LOST }),
+            (GiveUp, LostBallot { has_time: false, has_late_vote: true, ..LOST }),
+            (AskNow, LostBallot { has_late_vote: true, recovery: JustSeen, ..LOST }),
+            (AskAfterPause, LostBallot { recovery: JustSeen, ..LOST }),
+            (AskAfterPause, LostBallot { recovery: SeenEarlier, has_had_majority: true, ..LOST }),
+            (AskAfterPause, LostBallot { replaces_undecided: true, ..LOST }),
+            (GiveUp, LostBallot { replaces_undecided: true, shows_rank: false, ..LOST }),
+            (GiveUp, LostBallot { recovery: Possible, has_had_majority: true, ..LOST }),
+            (GiveUp, LostBallot { recovery: SeenEarlier, ..LOST }),
             (GiveUp, LOST),
         ];
-        for (step, round) in cases {
-            assert_eq!(round.next_step(), step, "{round:?}");
+        for (step, ballot) in cases {
+            assert_eq!(ballot.next_step(), step, "{ballot:?}");
         }
     }
 }
