@@ -33,7 +33,8 @@ async fn assert_a_failover_gives_no_second_holder(user: &str, imitate: fn(&Proxy
     set.servers[0].until_confirming("ready");
     let address = Proxy::in_front_of(set.servers[0].port);
     imitate(&address);
-    let builder = Locker::builder().ttl(Duration::from_secs(3));
+    let builder = Locker::builder().ttl(DAY).command_timeout(DEADLINE);
+    let builder = builder.renew_every(Duration::from_secs(1));
     let holder = builder.connect(as_ann(address.url())).await.unwrap();
     let guards = hold(each_kind(&holder)).await;
 
