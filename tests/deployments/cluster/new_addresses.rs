@@ -3,10 +3,13 @@
 use std::collections::{HashMap, HashSet};
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use redis::{InfoDict, Value};
 use redlease::{Builder, Locker};
-use testkit::{Cluster, ClusterOptions, DEADLINE, Proxy, Server, eventually, report_skip, slot_of};
+use testkit::{
+    Cluster, ClusterOptions, DEADLINE, Mode, Proxy, Server, eventually, report_skip, slot_of,
+};
 
 use crate::cluster::in_time;
 use crate::common::watching::DAY;
@@ -204,6 +207,16 @@ async fn the_slot_map_settles_if_two_masters_inherit_each_others_addresses() {
         let moved = Moved::connect(start(2, 0), heirs).await;
         moved.assert_settles_on(&[0, 1]).await;
     }
+}
+
+/// A new connection to a master then takes much longer than one to the seed, as on a busy machine.
+#[tokio::test]
+async fn the_slot_map_also_settles_over_a_slow_link() {
+    let moved = Moved::connect(start(2, 0), &[(0, 1)]).await;
+    for proxy in &moved.proxies {
+        proxy.set(Mode::Pass, Mode::Delay(Duration::from_millis(40)));
+    }
+    moved.assert_settles_on(&[0, 1]).await;
 }
 
 #[tokio::test]
