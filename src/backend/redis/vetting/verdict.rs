@@ -115,7 +115,7 @@ pub(crate) fn protections_off(safety: &Safety, facts: &Facts, layout: Layout) ->
 }
 
 /// Returns a new connection's grace period, given the `default` one for its address and the one that an
-/// `explicit` `restart_grace` asks for (P15).
+/// `explicit` `restart_grace` asks for, which lasts until the server has been up for that long (P15).
 pub(crate) fn choose_grace(safety: &Safety, default: Grace, explicit: Grace) -> Grace {
     match explicit {
         // A promoted replica has been up for long.

@@ -66,6 +66,33 @@ async fn a_master_that_is_cut_off_gives_no_second_holder_once_the_address_has_mo
     assert_holders_leave_the_old_master(|pair| pair.link.hold()).await;
 }
 
+/// `PUBLISH` counts such a client on any channel, so it looks like the holder's old connection.
+#[tokio::test]
+async fn p1_a_client_that_monitors_all_channels_does_not_make_the_new_master_a_witness() {
+    let fail_over = async |pair: &LinkedPair, hide: fn(&Proxy)| {
+        let mut monitor = pair.replica.client();
+        let mut monitor = monitor.as_pubsub();
+        monitor.psubscribe("*").unwrap();
+        let address = Proxy::in_front_of(pair.master.port);
+        hide(&address);
+        let builder = builder(None).ttl(100 * TTL).renew_every(TTL / 3);
+        let locker = builder.command_timeout(DEADLINE).connect(address.url());
+        let guards = hold(&locks(&locker.await.unwrap(), "held")).await;
+
+        pair.replica.promote();
+        address.redirect_to(pair.replica.port);
+        pair.replica.command::<()>(&["FLUSHALL"]);
+        let lost = join_all(guards.iter().map(|guard| guard.lost().cancelled_owned()));
+        within(DEADLINE, "the holder leaves the old master", lost).await;
+    };
+    let without_info = |address: &Proxy| address.answer("INFO", "ERR unknown command 'INFO'");
+    let pairs = [LinkedPair::start(), LinkedPair::start()];
+    tokio::join!(
+        fail_over(&pairs[0], |_| ()),
+        fail_over(&pairs[1], without_info)
+    );
+}
+
 #[tokio::test]
 async fn a_crash_while_the_replica_lags_gives_no_second_holder() {
     let mut pair = LinkedPair::start();

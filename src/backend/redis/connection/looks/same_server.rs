@@ -1,6 +1,5 @@
 //! Asks whether two connections reach the same server. `vetting/identity.rs` weighs the evidence.
 
-use redis::Value;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
@@ -17,21 +16,23 @@ impl Connection {
     /// nothing on `old`, whose server may have hung.
     pub(crate) async fn is_same_server(&self, old: &Self, deadline: Instant) -> Option<bool> {
         match self.facts().identity.compare(&old.facts().identity) {
-            Sameness::Proven(true) => Some(true),
-            // The proxies in front of one database can each report their own `run_id`.
-            Sameness::Proven(false) => self.reaches_channel_of(old, deadline).await.or(Some(false)),
+            Sameness::Proven(is_same) => Some(is_same),
             _ => self.reaches_channel_of(old, deadline).await,
         }
     }
 
     /// Returns whether this server has a subscriber on the channel of `other`. Returns `None` if `other` has
-    /// not subscribed, or if `PUBLISH` fails.
+    /// not subscribed, or if `PUBLISH` does not tell.
     pub(crate) async fn reaches_channel_of(&self, other: &Self, deadline: Instant) -> Option<bool> {
         let channel = other.receives_grants.then_some(&other.channel)?;
-        let publish = redis::cmd("PUBLISH").arg(channel).arg("").take();
-        match self.send(&publish, deadline).await {
-            Ok(Value::Int(receivers)) => Some(receivers > 0),
-            _ => None,
+        let publish = async |channel: &str| {
+            let command = redis::cmd("PUBLISH").arg(channel).arg("").take();
+            redis::from_redis_value::<u64>(self.send(&command, deadline).await.ok()?).ok()
+        };
+        // A monitor with `PSUBSCRIBE *` is a receiver on any server, and also of a channel that is unused.
+        match tokio::join!(publish(channel), publish("redlease:unused")) {
+            (Some(0), _) => Some(false),
+            (receivers, monitors) => (receivers? > monitors?).then_some(true),
         }
     }
 
