@@ -84,6 +84,7 @@ mod tests {
         QueuePosition {
             first: true,
             first_arrival: 1,
+            wait_ahead: Duration::ZERO,
             ttl: Some(10 * SECOND),
             holder: None,
             queue_length: None,

@@ -116,6 +116,8 @@ pub(crate) struct QueuePosition {
     /// When the first waiter arrived (on any clock), or 0. This changes whenever the queue
     /// advances.
     pub(crate) first_arrival: u64,
+    /// How long the first waiter has been in the queue, or zero if this waiter is the first.
+    pub(crate) wait_ahead: Duration,
     /// The time until the holder's key expires unless it is renewed, or `None` if it has no TTL.
     pub(crate) ttl: Option<Duration>,
     /// The UUID of the value in the key, if it has one. Only quorum servers report this.

@@ -13,7 +13,8 @@
 --   {GRANTED_EARLIER, first fencing token} if the lock was granted since the last heartbeat
 --   {BAD_COUNTER, 0}
 --   {WAITING, whether the waiter is first in the queue, ms until the earliest lease expires,
---    when the first waiter arrived (us), and in a quorum the UUID of the key's value}
+--    when the first waiter arrived (us), the server's time (us), and in a quorum the UUID of the
+--    key's value}
 --
 -- A mutex waiter is notified when the lock key changes. The server starts tracking each of KEYS
 -- when the script reads it, and stops when the script writes it. If the waiter has to keep waiting,

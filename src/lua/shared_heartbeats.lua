@@ -57,11 +57,11 @@ end
 
 local rest, length = until_first_end(now), redis.call('ZCARD', KEYS[3])
 local function waiting(is_first)
-  return {WAITING, is_first, rest, arrived or 0, string.sub(ARGV[4], 1, 7) == 'reader:' and length or nil}
+  return {WAITING, is_first, rest, arrived or 0, micros, string.sub(ARGV[4], 1, 7) == 'reader:' and length or nil}
 end
 
 -- If there may be more dead waiters, ask for another heartbeat immediately, as waiting.lua does.
-local replies = {first == '' and {WAITING, 1, 0, 0} or waiting(0)}
+local replies = {first == '' and {WAITING, 1, 0, 0, micros} or waiting(0)}
 for i = 4, #ARGV, 2 do
   local value, reply = ARGV[i], BEHIND
   if value == first then

@@ -156,6 +156,13 @@ impl KeyRecord {
         !self.waiters.is_empty()
     }
 
+    /// Returns the mutex user or writer that is next in this process. A holder keeps its turn, but is no
+    /// longer waiting.
+    pub(super) fn first_in_line(&mut self) -> Option<Arc<LocalUser>> {
+        let contender = self.turn.as_ref().filter(|turn| turn.is_contending());
+        contender.cloned().or_else(|| self.waiters.first())
+    }
+
     /// All users that have a turn.
     pub(super) fn turns(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
         self.turn.iter().chain(self.shared_turns.iter())

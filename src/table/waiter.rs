@@ -45,6 +45,9 @@ struct WaiterState {
     /// Whether the waiter was called to contend, but doesn't have the lock or a place in the queue
     /// in Redis yet. Local readers must not overtake it until it does (K12).
     lacks_place: bool,
+    /// How long the first waiter in Redis had been waiting at this waiter's last heartbeat. This is
+    /// not part of `queued`, which a quorum's waiter can replace after every heartbeat.
+    wait_ahead: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
@@ -192,9 +195,16 @@ impl LocalUser {
         self.state.lock().replied_at = Some(Instant::now());
     }
 
-    /// Returns whether the store has ever replied to the waiter.
-    pub(crate) fn has_reply(&self) -> bool {
-        self.state.lock().replied_at.is_some()
+    /// Records the [wait ahead](crate::backend::QueuePosition::wait_ahead) that a heartbeat has found.
+    pub(crate) fn set_wait_ahead(&self, wait: Duration) {
+        self.state.lock().wait_ahead = Some(wait);
+    }
+
+    /// Returns the wait ahead, once a heartbeat has found the lock taken. This does not store a waker,
+    /// so the caller must poll the contender first.
+    pub(crate) fn poll_wait_ahead(&self) -> Poll<Duration> {
+        let wait = self.state.lock().wait_ahead;
+        wait.map_or(Poll::Pending, Poll::Ready)
     }
 
     /// Returns `true` if the waiter is contending or has been called to contend, and the store has

@@ -186,6 +186,28 @@ async fn a_busy_key_does_not_block_the_other_keys_of_a_waiting_call() {
     }
 }
 
+/// The call would otherwise keep its first key for longer than the test waits.
+#[tokio::test]
+async fn a_call_gives_its_keys_back_if_another_process_has_long_been_waiting_for_the_next() {
+    for (store, keys) in stores() {
+        let (locker, other) = (store.locker().await, store.locker().await);
+        let _busy = other.mutex(&keys[1]).ttl(TTL).lock().await.unwrap();
+        for server in store.servers(&keys[1]) {
+            eventually("the server has the key", || server.exists(&keys[1])).await;
+            // This waiter arrived in 1970, and its last heartbeat is far in the future.
+            let [queue, waiters] =
+                ["lock-queue", "lock-waiters"].map(|it| companion_key(&keys[1], it));
+            let record = "9000000000000 3000 3000 1 1 redlease:c";
+            server.command::<()>(&["ZADD", &queue, "1", "earlier"]);
+            server.command::<()>(&["HSET", &waiters, "earlier", record]);
+        }
+        let call = tokio::spawn(patient_call(&locker, locker.all(&keys).ttl(TTL)).await);
+        // This queues behind the call, because both belong to the same locker.
+        drop(done(wait_for(&locker.mutex(&keys[0]).ttl(TTL))).await);
+        call.abort();
+    }
+}
+
 #[tokio::test]
 async fn eight_idle_keys_are_renewed_by_one_request() {
     const RENEWALS: u64 = 5;

@@ -1,6 +1,7 @@
 //! Keys that are acquired in a single request.
 
 use super::*;
+use crate::acquire::patience::MIN_PATIENCE;
 use crate::backend::{Grant, PushListener};
 
 async fn fixture() -> (Fixture, [Arc<Key>; 3]) {
@@ -52,6 +53,26 @@ async fn neither_a_slow_release_nor_a_slow_reply_makes_a_call_give_keys_back() {
     let (lock, ()) = tokio::join!(call, async { drop(dropped) });
     assert!(matches!(lock, Ok(Some(_))), "{lock:?}");
     assert_eq!((f.store.acquires(), f.store.releases()), (3, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_is_being_released_to_an_earlier_waiter_counts_as_taken() {
+    let f = Fixture::on_this_runtime();
+    let keys = [Arc::new(Key::new("", "a".to_owned())), Arc::clone(&f.key)];
+    let options = CheckedOptions {
+        handover_for: Duration::ZERO,
+        ..f.options.clone()
+    };
+    let acquire = |key| acquire(&f.core, key, &options, Wait::Unbounded);
+    let holder = acquire(&keys[1]).await.unwrap();
+    let mut earlier = pin!(acquire(&keys[1]));
+    assert!(timeout(MIN_PATIENCE, &mut earlier).await.is_err());
+    f.store.next([InjectedFault::RoundTrip(4 * MIN_PATIENCE)]);
+    drop(holder);
+    sleep(MIN_PATIENCE / 10).await;
+    let mut call = pin!(acquire_all(&f.core, &keys, &options, Wait::Unbounded));
+    assert!(timeout(MIN_PATIENCE / 10, &mut call).await.is_err());
+    assert_eq!(locked_keys(&f).await, [f.key.name().to_string()]);
 }
 
 /// Closes a locker while the store is granting it a lock, as another thread could.

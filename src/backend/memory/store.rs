@@ -154,9 +154,11 @@ impl KeyAccess<'_> {
         };
         let Some(fences) = granted else {
             let head = self.entry.queue.front();
+            let ahead = head.filter(|head| head.claim.value != claim.value);
             return Ok(HeartbeatReply::Waiting(QueuePosition {
                 first: head.is_some_and(|head| head.claim.value == claim.value),
                 first_arrival: head.map_or(0, |head| head.arrived.nanos()),
+                wait_ahead: ahead.map_or(Duration::ZERO, |head| self.now.since(head.arrived)),
                 ttl: self.entry.first_expiry(self.now),
                 holder: self.holder_uuid(),
                 queue_length: (claim.kind == Kind::Reader).then_some(self.entry.queue.len() as u64),

@@ -28,7 +28,7 @@ local function wait(rest)
   if first == '' or extended < 2 then
     -- There may be more dead waiters, or the queue has expired during this script, so tell the caller
     -- to send another heartbeat immediately.
-    return {WAITING, 1, 0, 0}
+    return {WAITING, 1, 0, 0, micros}
   end
-  return {WAITING, first == value and 1 or 0, rest, arrived or 0, length or uuid}
+  return {WAITING, first == value and 1 or 0, rest, arrived or 0, micros, length or uuid}
 end

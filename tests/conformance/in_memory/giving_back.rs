@@ -20,9 +20,14 @@ async fn hold(store: &InMemory, key: &str) -> LockGuard {
 
 /// Like [`hold`], but asserts that it takes about this many milliseconds.
 async fn hold_after(millis: u128, store: &InMemory, key: &str) -> LockGuard {
+    lock_after(millis, &store.locker().mutex(key)).await
+}
+
+/// Acquires a mutex, and asserts that it takes about this many milliseconds.
+async fn lock_after(millis: u128, lock: &Lock) -> LockGuard {
     let began = Instant::now();
-    let guard = hold(store, key).await;
-    let waited = began.elapsed().as_millis();
+    let guard = done("the key is free", lock.lock()).await.unwrap();
+    let (key, waited) = (lock.key(), began.elapsed().as_millis());
     assert!(
         waited.abs_diff(millis) <= 10,
         "{key} should be given back after {millis} ms, but it took {waited}"
@@ -56,20 +61,74 @@ async fn p11_a_call_gives_its_other_keys_back_and_keeps_its_place() {
 
 /// The rival locks its keys in sorted order, so it must not have to wait for long.
 #[tokio::test(start_paused = true)]
-async fn a_deadlock_ends_after_50_ms_however_long_the_call_has_waited() {
-    let store = InMemory::new();
-    let busy = hold(&store, "b").await;
-    let call = wait_for(&store.locker().all(["a", "b"]));
-    sleep(60 * SECOND).await;
-    let first = hold(&store, "a").await;
-    busy.unlock().await.unwrap();
-    let second = hold_after(50, &store, "b").await;
-    drop((first, second));
-    drop(guard(call).await);
+async fn a_deadlock_ends_after_a_quarter_of_the_calls_age_but_within_50_to_250_ms() {
+    for (age, patience) in [(100, 50), (600, 150), (60_000, 250)] {
+        let store = InMemory::new();
+        let busy = hold(&store, "b").await;
+        let call = wait_for(&store.locker().all(["a", "b"]));
+        sleep(age * MILLISECOND).await;
+        let first = hold(&store, "a").await;
+        busy.unlock().await.unwrap();
+        let second = hold_after(patience, &store, "b").await;
+        drop((first, second));
+        drop(guard(call).await);
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_are_kept_for_four_times_as_long_as_it_took_to_get_them() {
+async fn a_backlog_only_prolongs_a_deadlock_once() {
+    for lockers in [1, 10] {
+        let store = InMemory::new();
+        let busy = hold(&store, "b").await;
+        let lockers = Vec::from_iter((0..lockers).map(|_| store.locker()));
+        for locker in lockers.iter().cycle().take(10) {
+            wait_for(&locker.all(["a", "b"]));
+        }
+        sleep(10 * SECOND).await;
+        let _first = hold(&store, "a").await;
+        busy.unlock().await.unwrap();
+        drop(lock_after(250, &lockers[0].mutex("b")).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_are_given_back_immediately_if_the_next_queue_is_not_moving() {
+    // How long the call waits for `a`, how long a rival has waited for `b` by then, and the patience.
+    let cases = [
+        (1000, 800, 0),
+        (1000, 700, 4000),
+        (50, 50, 0),
+        (40, 40, 160),
+    ];
+    for (age, wait_ahead, patience) in cases {
+        for is_rival_local in [false, true] {
+            let store = InMemory::new();
+            let (here, there) = (store.locker(), store.locker());
+            let (busy, _last) = (hold(&store, "a").await, hold(&store, "b").await);
+            let _call = wait_for(&here.all(["a", "b"]));
+            sleep((age - wait_ahead) * MILLISECOND).await;
+            let _rival = wait_for(&if is_rival_local { &here } else { &there }.mutex("b"));
+            sleep(wait_ahead * MILLISECOND).await;
+            busy.unlock().await.unwrap();
+            drop(hold_after(patience, &store, "a").await);
+        }
+    }
+}
+
+/// Otherwise, a call could starve between keys whose queues are always long.
+#[tokio::test(start_paused = true)]
+async fn a_call_that_has_given_keys_back_keeps_them_behind_a_queue_that_is_not_moving() {
+    let store = InMemory::new();
+    let (busy, _last) = (hold(&store, "b").await, hold(&store, "c").await);
+    let _rival = wait_for(&store.locker().mutex("c"));
+    let _call = wait_for(&store.locker().all(["a", "b", "c"]));
+    sleep(SECOND).await;
+    busy.unlock().await.unwrap();
+    drop(hold_after(4000, &store, "b").await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_are_kept_for_four_times_the_calls_age() {
     // With the second, the call gives `a` back first, and then starts with `b`.
     for awaited in ["a", "b"] {
         let store = InMemory::new();
@@ -81,7 +140,7 @@ async fn keys_are_kept_for_four_times_as_long_as_it_took_to_get_them() {
     }
 }
 
-/// Each wait for `a` is over 50 ms, and each wait for `b` is more than four times as long as that.
+/// Each wait for `a` is over 250 ms, and each wait for `b` is more than four times as long as that.
 #[tokio::test(start_paused = true)]
 async fn a_call_does_not_starve_between_two_keys_that_are_never_free() {
     let store = InMemory::new();
@@ -89,7 +148,7 @@ async fn a_call_does_not_starve_between_two_keys_that_are_never_free() {
         let _guard = lock.lock().await.unwrap();
         sleep(time).await;
     };
-    for (key, time) in [("a", 60 * MILLISECOND), ("b", SECOND)] {
+    for (key, time) in [("a", 300 * MILLISECOND), ("b", 3 * SECOND)] {
         for _ in 0..2 {
             tokio::spawn(work(store.locker().mutex(key), time));
         }

@@ -183,7 +183,7 @@ impl Call {
             | ("enqueue" | "heartbeats", &[1 | 2, token]) => Reply::Token(token),
             ("raise" | "raise_all" | "restore", [1]) => Reply::Token(AHEAD_OF_CLOCK + 1),
             // This asks for another heartbeat immediately.
-            ("enqueue" | "heartbeats", [0, 1, 0, 0]) => Reply::Unknown,
+            ("enqueue" | "heartbeats", [0, 1, 0, 0, _]) => Reply::Unknown,
             ("enqueue" | "heartbeats", [0, ..]) => Reply::Waiting,
             (_, []) | ("check_many", [-4]) | ("renew_many", [0]) => Reply::Unknown,
             ("check" | "check_many", [-3 | -2]) => Reply::Failure,

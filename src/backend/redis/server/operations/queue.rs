@@ -151,15 +151,20 @@ impl Server {
                 Value::Int(is_first),
                 Value::Int(ttl),
                 Value::Int(arrived),
+                Value::Int(now),
                 last_items @ ..,
             ] => {
                 if claim.kind == Kind::Mutex {
                     self.ensure_not_a_counter(&claim.key, timeout).await?;
                 }
                 claim.pushes.replace_grant_connection(connection.id());
+                let (first, first_arrival) = (*is_first == 1, arrived.unsigned_abs());
+                // The server's clock may have been set back since the first waiter arrived.
+                let waited = now.unsigned_abs().saturating_sub(first_arrival);
                 Ok(HeartbeatReply::Waiting(QueuePosition {
-                    first: *is_first == 1,
-                    first_arrival: arrived.unsigned_abs(),
+                    first,
+                    first_arrival,
+                    wait_ahead: Duration::from_micros(if first { 0 } else { waited }),
                     ttl: remaining(*ttl),
                     holder: holder_uuid(last_items),
                     queue_length: match last_items {
