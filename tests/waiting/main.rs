@@ -17,6 +17,7 @@ mod long_shared_leases;
 mod long_turns;
 mod many_keys;
 mod multi_key;
+mod multi_key_loads;
 mod multi_key_orders;
 mod order_in_process;
 mod permits;
