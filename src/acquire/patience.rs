@@ -3,19 +3,19 @@
 //! When this *patience* ends, the call gives its keys back, and waits for the taken one. It then starts
 //! a new attempt with that key, and asks for the rest in order of name (`multi_key.rs`).
 //!
-//! The patience is fixed when the call finds a key taken, and depends on two times:
+//! The patience starts when the call joins the key's local queue. It starts again when the call joins
+//! the queue in Redis, where other processes get their turns first. It depends on two times:
 //!
 //! * The call's *age* when it asked for the key. An old call has more to lose by queueing again.
-//! * The *wait ahead*, which is how long the first of the key's other waiters has already waited, in
-//!   this process or in Redis. It shows whether the queue is moving, so that the calls in a backlog do
-//!   not each block their other keys for a whole patience to find that out. A call that waits behind
-//!   another task in its process sends no heartbeat, so until its turn, it only sees the local waiters.
+//! * The *wait ahead*, which is how long the first waiter in that queue has already waited. It shows
+//!   whether the queue is moving, so that the calls in a backlog do not each block their other keys for
+//!   a whole patience to find that out.
 //!
 //! # Progress
 //!
 //! * **Calls cannot deadlock.** In any cycle of waiting calls, one waits for a key that sorts before a
-//!   key that it holds. The patience for such a wait is at most [`MAX_OUT_OF_ORDER`], however old the
-//!   call is, and the wait ahead can only shorten it.
+//!   key that it holds. The patience for such a wait is at most [`MAX_OUT_OF_ORDER`] in each queue,
+//!   however old the call is, and the wait ahead can only shorten it.
 //! * **A call cannot starve.** Once it has given keys back, the wait ahead no longer affects its waits
 //!   in order of name. Each of those that uses up its patience leaves the call at least five times as
 //!   old, so its patience eventually outlasts them all. From then on, each attempt starts with an
@@ -28,7 +28,7 @@ use std::time::Duration;
 
 /// The least patience of a call that has no waiter ahead of it.
 pub(super) const MIN_PATIENCE: Duration = Duration::from_millis(50);
-/// The most patience for a key that is out of order, and so the longest that a call keeps up a deadlock.
+/// The most patience for a key that is out of order, which bounds how long a deadlock lasts.
 const MAX_OUT_OF_ORDER: Duration = Duration::from_millis(250);
 
 /// Returns the patience for a key that sorts after all of the keys that the call holds.

@@ -76,6 +76,20 @@ async fn a_deadlock_ends_after_a_quarter_of_the_calls_age_but_within_50_to_250_m
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_patience_starts_again_when_the_call_gets_its_turn_in_its_process() {
+    let store = InMemory::new();
+    let (here, busy) = (store.locker(), hold(&store, "b").await);
+    let _call = wait_for(&here.all(["a", "b"]));
+    sleep(10 * SECOND).await;
+    let local = here.mutex("a").lock().await.unwrap();
+    let _rival = wait_for(&store.locker().mutex("a"));
+    busy.unlock().await.unwrap();
+    sleep(200 * MILLISECOND).await;
+    local.unlock().await.unwrap();
+    drop(hold_after(250, &store, "b").await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_backlog_only_prolongs_a_deadlock_once() {
     for lockers in [1, 10] {
         let store = InMemory::new();
