@@ -7,9 +7,10 @@
 //! the queue in Redis, where other processes get their turns first. It depends on two times:
 //!
 //! * The call's *age* when it asked for the key. An old call has more to lose by queueing again.
-//! * The *wait ahead*, which is how long the first waiter in that queue has already waited. It shows
-//!   whether the queue is moving, so that the calls in a backlog do not each block their other keys for
-//!   a whole patience to find that out.
+//! * The *wait ahead*, which is how long the key's first waiter has already waited. It shows whether
+//!   the queue is moving, so that the calls in a backlog do not each block their other keys for a whole
+//!   patience to find that out. Only heartbeats report the waiters in other processes, so a call does
+//!   not see those while its own process holds the key.
 //!
 //! # Progress
 //!

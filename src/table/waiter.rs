@@ -200,6 +200,12 @@ impl LocalUser {
         self.state.lock().wait_ahead = Some(wait);
     }
 
+    /// Returns how long this waiter had waited at `time`, or its own wait ahead if that is longer.
+    pub(super) fn longest_wait_at(&self, time: Instant) -> Duration {
+        let in_redis = self.state.lock().wait_ahead.unwrap_or_default();
+        in_redis.max(time.saturating_duration_since(self.arrived))
+    }
+
     /// Returns the wait ahead, once a heartbeat has found the lock taken. This does not store a waker,
     /// so the caller must poll the contender first.
     pub(crate) fn poll_wait_ahead(&self) -> Poll<Duration> {

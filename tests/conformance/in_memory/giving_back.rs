@@ -129,6 +129,20 @@ async fn keys_are_given_back_immediately_if_the_next_queue_is_not_moving() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_call_behind_a_new_local_waiter_sees_that_the_queue_in_the_store_is_not_moving() {
+    let store = InMemory::new();
+    let here = store.locker();
+    let (busy, _last) = (hold(&store, "a").await, hold(&store, "b").await);
+    let _rival = wait_for(&store.locker().mutex("b"));
+    let _call = wait_for(&here.all(["a", "b"]));
+    sleep(SECOND).await;
+    let _local = wait_for(&here.mutex("b"));
+    sleep(MILLISECOND).await;
+    busy.unlock().await.unwrap();
+    drop(hold_after(0, &store, "a").await);
+}
+
 /// Otherwise, a call could starve between keys whose queues are always long.
 #[tokio::test(start_paused = true)]
 async fn a_call_that_has_given_keys_back_keeps_them_behind_a_queue_that_is_not_moving() {
