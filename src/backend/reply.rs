@@ -188,7 +188,7 @@ pub(crate) struct Grant {
     pub(crate) life: Duration,
     /// Whether the grant only counts once replicas have confirmed it (P14). The client that wrote it
     /// did not wait for them.
-    pub(crate) lacks_replicas: bool,
+    pub(crate) needs_confirmation: bool,
 }
 
 impl Grant {

@@ -174,7 +174,7 @@ async fn p1_a_late_push_does_not_release_a_vote_that_is_on_offer() {
         fences: Fences::one(1),
         stamp: core.clock.now(),
         life: Duration::ZERO,
-        lacks_replicas: false,
+        needs_confirmation: false,
     });
     assert_eq!(scene.assert_gets_lock(next).await.1, value);
 }

@@ -44,7 +44,7 @@ async fn p1_a_waiter_that_has_replaced_its_claim_only_accepts_grants_for_the_new
         fences: Fences::one(1),
         stamp: f.clock.now(),
         life: old.waiter_ttl(),
-        lacks_replicas: false,
+        needs_confirmation: false,
     });
     assert!(
         timeout(MOMENT, &mut call).await.is_err(),

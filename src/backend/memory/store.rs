@@ -346,7 +346,7 @@ impl KeyAccess<'_> {
                 fences,
                 stamp: head.last_heartbeat,
                 life: self.now.since(head.last_heartbeat) + lease,
-                lacks_replicas: false,
+                needs_confirmation: false,
             });
         }
     }
@@ -367,7 +367,7 @@ impl KeyAccess<'_> {
                 fences: Fences::one(0),
                 stamp: first.last_heartbeat,
                 life: Duration::ZERO,
-                lacks_replicas: false,
+                needs_confirmation: false,
             });
         }
     }

@@ -293,7 +293,7 @@ async fn p10_a_grant_for_a_waiter_that_has_left_is_released() {
         fences: Fences::floor(1),
         stamp: f.core.clock.now(),
         life: TTL,
-        lacks_replicas: false,
+        needs_confirmation: false,
     });
     sleep(TICK).await;
     f.core.releases.wait_async().await;

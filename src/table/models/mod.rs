@@ -42,7 +42,7 @@ impl Fixture {
             fences: Fences { first: 1, count: 1 },
             stamp: self.clock.now(),
             life: SECOND,
-            lacks_replicas: false,
+            needs_confirmation: false,
         });
     }
 

@@ -13,7 +13,7 @@ pub(super) fn grant(f: &Fixture, value: &str) -> Grant {
         fences: Fences { first: 1, count: 1 },
         stamp: f.clock.now(),
         life: SECOND,
-        lacks_replicas: false,
+        needs_confirmation: false,
     }
 }
 

@@ -323,7 +323,7 @@ fn a_grant_reaches_only_the_reader_with_its_value() {
         fences: Fences { first: 1, count: 1 },
         stamp: f.clock.now(),
         life: SECOND,
-        lacks_replicas: false,
+        needs_confirmation: false,
     };
     f.table.granted(grant(&claims[1]));
     assert!(!users[0].waiter.has_grant() && users[1].waiter.has_grant());

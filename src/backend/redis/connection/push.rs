@@ -47,7 +47,7 @@ impl AsyncPushSender for PushReceiver {
                     // The next heartbeat is going to confirm the grant.
                     self.replicas.set_taken(&grant.key, false);
                     self.listener.granted(Grant {
-                        lacks_replicas: self.replicas.is_required(),
+                        needs_confirmation: self.replicas.is_required(),
                         ..grant
                     });
                 }
@@ -167,7 +167,7 @@ fn parse_grant(message: &Value) -> Option<Grant> {
         fences: Fences { first, count },
         stamp: Moment::from_nanos(stamp),
         life: Duration::from_millis(life),
-        lacks_replicas: false,
+        needs_confirmation: false,
         value: parts.next()?.to_owned(),
         key: parts.next()?.to_owned(),
     })

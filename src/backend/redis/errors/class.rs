@@ -215,7 +215,7 @@ pub(crate) fn is_wait_on_a_replica(fault: &Fault) -> bool {
 }
 
 /// Returns `true` if the server refused a write because it has too few replicas.
-pub(crate) fn lacks_replicas(fault: &Fault) -> bool {
+pub(crate) fn is_below_min_replicas(fault: &Fault) -> bool {
     server_error(fault) == ServerError::Temporary(TemporaryState::NoReplicas)
 }
 
