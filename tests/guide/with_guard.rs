@@ -8,8 +8,9 @@ fn with_guard<T, E: Into<Error>>(
     items: impl Stream<Item = Result<T, E>>,
     guard: LockGuard,
 ) -> impl Stream<Item = Result<T, Error>> {
-    stream::try_unfold((Box::pin(items), guard), async |(mut items, guard)| {
-        let item = guard.run_until_lost(items.try_next()).await?.map_err(Into::into)?;
-        Ok(item.map(|item| (item, (items, guard))))
+    // Keep the tuple whole. Separate bindings would drop the guard before the stream.
+    stream::try_unfold((Box::pin(items), guard), async |mut state| {
+        let item = state.1.run_until_lost(state.0.try_next()).await?.map_err(Into::into)?;
+        Ok(item.map(|item| (item, state)))
     })
 }

@@ -2,9 +2,11 @@
 
 use std::cell::Cell;
 use std::convert::Infallible;
+use std::mem::DropGuard;
 use std::pin::pin;
+use std::task::Poll;
 
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
 use redlease::{Locker, Lost};
 
 include!("../guide/with_guard.rs");
@@ -43,4 +45,24 @@ async fn p16_the_stream_ends_with_an_error_when_the_lock_is_lost() {
     assert!(body.try_next().await.unwrap_err().is::<Lost>());
     assert!(body.next().await.is_none());
     assert_eq!(produced.get(), 1);
+}
+
+/// A stream may save its state when it is dropped, and the next holder must find that state.
+#[tokio::test]
+async fn the_stream_is_dropped_before_the_lock_is_released() {
+    let lock = Locker::in_memory().mutex("export");
+    for (case, reply) in [
+        ("the client leaves during a wait", Poll::Pending),
+        ("the client leaves after an item", Poll::Ready(Some(Ok(())))),
+        ("the stream fails", Poll::Ready(Some(Err("no more rows")))),
+        ("the stream ends", Poll::Ready(None)),
+    ] {
+        let guard = lock.lock().await.unwrap();
+        let (ended, was_held) = (guard.ended(), Cell::new(false));
+        let reply = DropGuard::new(reply, |_| was_held.set(!ended.is_cancelled()));
+        let mut body = Box::pin(with_guard(stream::poll_fn(move |_| *reply), guard));
+        body.next().now_or_never();
+        drop(body);
+        assert!(was_held.get(), "the lock must outlast the stream if {case}");
+    }
 }
