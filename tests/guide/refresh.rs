@@ -1,9 +1,9 @@
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the token that replaces `expired`.
-async fn refresh(lock: Lock, expired: String) -> Result<String, Box<dyn Error + Send + Sync>> {
-    let guard = lock.lock().await?;
-    let task = tokio::spawn(async move {
+async fn refresh(lock: Lock, tasks: TaskTracker, expired: String) -> Result<String, Box<dyn Error + Send + Sync>> {
+    let guard = lock.wait_limit(4 * TIMEOUT).lock().await?; // outlasts a crashed holder's lease
+    let task = tasks.spawn(async move {
         let current = load_token().await;
         if current != expired {
             return Ok(current); // the previous holder has already refreshed it
