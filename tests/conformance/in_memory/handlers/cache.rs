@@ -3,11 +3,12 @@
 mod empty {
     use std::cell::Cell;
     use std::error::Error;
-    use std::sync::{Arc, OnceLock};
+    use std::sync::Arc;
     use std::time::Duration;
 
     use futures_util::future::join_all;
     use redlease::{InMemory, Lock};
+    use tokio::sync::Mutex;
     use tokio::time::{Instant, sleep, timeout};
 
     use super::super::{KEY, OUTAGE, SECOND, SEEDS, serve_impatient_clients};
@@ -15,6 +16,7 @@ mod empty {
     include!("../../../guide/fill_cache.rs");
 
     thread_local! {
+        static ORIGIN: Cell<u32> = const { Cell::new(42) };
         static LOADS: Cell<u32> = const { Cell::new(0) };
         static LOAD_TIME: Cell<Duration> = const { Cell::new(Duration::from_secs(2)) };
         static FAILING_LOADS: Cell<u32> = const { Cell::new(0) };
@@ -22,11 +24,12 @@ mod empty {
 
     async fn load() -> Outcome {
         let earlier = LOADS.replace(LOADS.get() + 1);
+        let value = ORIGIN.get();
         sleep(LOAD_TIME.get()).await;
         if earlier < FAILING_LOADS.get() {
             return Err("the origin is down".into());
         }
-        Ok(42)
+        Ok(value)
     }
 
     /// Sends one request to each of `count` processes, and returns the values that they get.
@@ -98,8 +101,29 @@ mod empty {
         FAILING_LOADS.set(u32::MAX);
         LOAD_TIME.set(20 * SECOND);
         let start = Instant::now();
-        assert_eq!(get_together(3).await, []);
-        assert!(start.elapsed() < 40 * SECOND); // 60 s without the `wait_limit`
+        assert_eq!(get_together(10).await, []);
+        assert!(start.elapsed() < 120 * SECOND); // 200 s without the `wait_limit`
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn every_caller_outlasts_a_slow_load() {
+        for seconds in [8, 29] {
+            LOAD_TIME.set(seconds * SECOND);
+            assert_eq!(get_together(30).await, [42; 30], "a load of {seconds} s");
+            assert_eq!(LOADS.take(), 1);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_load_in_progress_does_not_undo_an_invalidation() {
+        let (store, cache) = (InMemory::new(), Cache::default());
+        let [reader, writer] = [(); 2].map(|()| store.locker().mutex(KEY));
+        let early = tokio::spawn(get(reader.clone(), Arc::clone(&cache)));
+        sleep(SECOND).await;
+        ORIGIN.set(43);
+        invalidate(writer, Arc::clone(&cache)).await.unwrap();
+        assert_eq!(early.await.unwrap().unwrap(), 42);
+        assert_eq!(get(reader, cache).await.unwrap(), 43);
     }
 
     #[tokio::test(start_paused = true)]
