@@ -151,6 +151,7 @@ mod stale {
 
     thread_local! {
         static IS_STALE: Cell<bool> = const { Cell::new(true) };
+        static IS_ORIGIN_DOWN: Cell<bool> = const { Cell::new(false) };
         static REBUILDS: Cell<u32> = const { Cell::new(0) };
     }
 
@@ -163,8 +164,10 @@ mod stale {
 
     async fn rebuild() {
         REBUILDS.set(REBUILDS.get() + 1);
-        sleep(SECOND / 2).await;
-        IS_STALE.set(false);
+        if !IS_ORIGIN_DOWN.get() {
+            sleep(SECOND / 2).await;
+            IS_STALE.set(false);
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -179,6 +182,19 @@ mod stale {
             .await;
             assert_eq!((REBUILDS.take(), IS_STALE.get()), (1, false), "seed {seed}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failing_origin_is_asked_once_a_second() {
+        IS_ORIGIN_DOWN.set(true);
+        let store = InMemory::new();
+        let locks = [(); 3].map(|()| store.locker().mutex(KEY));
+        for lock in locks.iter().cycle().take(250) {
+            revalidate(lock.clone());
+            sleep(SECOND / 50).await;
+        }
+        let rebuilds = REBUILDS.get();
+        assert!((4..=5).contains(&rebuilds), "{rebuilds} rebuilds in 5 s");
     }
 
     #[tokio::test(start_paused = true)]
