@@ -249,11 +249,23 @@ fn begin_charge(program: &Program, address: &str, customer: u32) -> TcpStream {
 fn axum_service_rejects_a_request_without_a_usable_key() {
     let server = Server::start();
     let (_program, address) = axum_service(&server);
-    let too_long = format!("Idempotency-Key: {}\r\n", "x".repeat(256));
+    let too_long = format!("Idempotency-Key: {}\r\n", "x".repeat(44));
     for headers in ["", "Idempotency-Key: \r\n", &too_long] {
         let connection = send_request("POST", &address, "/charge/7", headers);
         assert_eq!(status(&response(connection)), "400");
     }
+}
+
+#[test]
+fn axum_service_gives_the_provider_a_key_of_at_most_64_characters() {
+    let server = Server::start();
+    let (program, address) = axum_service(&server);
+    let path = format!("/charge/{}", u64::MAX);
+    let longest = format!("Idempotency-Key: {}\r\n", "x".repeat(43));
+    receipt(send_request("POST", &address, &path, &longest));
+    let output = program.output();
+    let (_, rest) = output.split_once("asked to charge ").unwrap();
+    assert_eq!(rest.lines().next().unwrap().len(), 64, "{output}");
 }
 
 /// The provider would ignore a second attempt, so this counts attempts to show that the lock works.

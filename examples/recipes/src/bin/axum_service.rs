@@ -37,6 +37,9 @@ use tokio_util::task::TaskTracker;
 type Rejection = (StatusCode, &'static str);
 
 const INTERNAL_ERROR: Rejection = (StatusCode::INTERNAL_SERVER_ERROR, "the request failed\n");
+/// Some providers only accept 64 characters, of which the customer's prefix takes up to 21. A UUID
+/// fits. To accept longer keys, give the provider a hash such as SHA-256, and never truncate them.
+const MAX_KEY_LENGTH: usize = 43;
 
 #[derive(Deserialize)]
 struct Options {
@@ -89,8 +92,11 @@ async fn charge(
 fn idempotency_key(headers: &HeaderMap) -> Result<&str, Rejection> {
     let key = headers.get("Idempotency-Key");
     key.and_then(|key| key.to_str().ok())
-        .filter(|key| (1..=255).contains(&key.len()))
-        .ok_or((StatusCode::BAD_REQUEST, "send an Idempotency-Key\n"))
+        .filter(|key| (1..=MAX_KEY_LENGTH).contains(&key.len()))
+        .ok_or((
+            StatusCode::BAD_REQUEST,
+            "send a UUID as the Idempotency-Key\n",
+        ))
 }
 
 async fn charge_once(app: &App, key: &str, guard: &LockGuard) -> Result<String, Rejection> {
@@ -114,6 +120,9 @@ struct Provider {
 impl Provider {
     /// Returns the earlier receipt if it has seen the key before. Give a real call a timeout, because
     /// the lock is held until it returns. After an error, store nothing, so that the client can retry.
+    ///
+    /// A real provider may replay a failure, so a charge that has definitely failed needs a new key.
+    /// It also forgets keys, often after 24 hours, so look the charge up before a later retry.
     async fn charge(&self, key: &str) -> String {
         println!("  provider: asked to charge {key}");
         sleep(Duration::from_millis(300)).await;
