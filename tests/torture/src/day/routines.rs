@@ -18,6 +18,11 @@ use crate::day::work::{FIRST_SLOTS, SLOTS_EACH};
 const WRITE_PAUSE: &str = "5000";
 /// The restart grace period lasts up to 1 % and 2 s longer than the setting.
 const GRACE: Duration = Duration::from_secs(RESTART_GRACE.as_secs() + 3);
+/// After this long, a replica's restart no longer delays locks on a new master behind one address.
+const AFTER_REPLICA_RESTART: Duration = Duration::from_secs(10);
+/// A cluster node that has been up for a minute grants locks as soon as it is promoted. Its uptime is
+/// reported in whole seconds.
+const BEFORE_PROMOTION: Duration = Duration::from_secs(62);
 const PAUSED: &str = "the old master accepts no writes during the failover";
 /// The client types to disconnect from the old master. With RESP3, a locker counts as a subscriber.
 const KILLED_CLIENT_TYPES: [&str; 2] = ["normal", "pubsub"];
@@ -153,6 +158,7 @@ pub async fn one_address(operator: &mut Operator, set: &mut Sentinels, address: 
         operator.amend(REPLACED, Cost::FreshLeases);
     }
 
+    sleep(AFTER_REPLICA_RESTART).await;
     operator
         .begin(
             "fail over with CLIENT PAUSE, SENTINEL FAILOVER and CLIENT KILL",
@@ -170,15 +176,33 @@ pub async fn one_address(operator: &mut Operator, set: &mut Sentinels, address: 
 
 pub async fn cluster(operator: &mut Operator, cluster: &mut Cluster, configuration: &str) {
     for slot in FIRST_SLOTS {
+        // The guide gives the pause with and without the wait, so one master is enough for each.
+        let (wait, name, cost) = if slot == FIRST_SLOTS[0] {
+            (
+                BEFORE_PROMOTION,
+                "fail over with CLUSTER FAILOVER",
+                Cost::Pause,
+            )
+        } else {
+            (
+                Duration::ZERO,
+                "fail over to a node that has just restarted",
+                Cost::Restart,
+            )
+        };
         let master = cluster.master_of_slot(slot);
         let replicas = cluster.replicas_of(master);
         for &replica in &replicas {
             operator.begin("restart a replica", Cost::Pause).await;
             restart_node(operator, cluster, replica).await;
         }
+        sleep(wait).await;
+        operator.begin(name, cost).await;
         promote_node(operator, cluster, slot, replicas[0], replicas[1]).await;
         operator.begin("restart a replica", Cost::Pause).await;
         restart_node(operator, cluster, master).await;
+        sleep(wait).await;
+        operator.begin(name, cost).await;
         promote_node(operator, cluster, slot, master, replicas[1]).await;
     }
     operator
@@ -225,9 +249,6 @@ async fn promote_node(
     replica: usize,
     other: usize,
 ) {
-    operator
-        .begin("fail over with CLUSTER FAILOVER", Cost::Restart)
-        .await;
     let old = &cluster.nodes[cluster.master_of_slot(slot)];
     let (new, other) = (&cluster.nodes[replica], &cluster.nodes[other]);
     new.command::<()>(&["CLUSTER", "FAILOVER"]);
