@@ -11,8 +11,9 @@ use crate::util::clock::Clock;
 ///
 /// Call [`locker`](Self::locker) to create lockers on the store. They exclude each other just like
 /// separate processes that share a Redis server. The other methods simulate Redis and network
-/// failures, which affect every locker on the store. Cloning an `InMemory` returns another handle
-/// to the same store.
+/// failures, which affect every locker on the store, except that
+/// [`set_available_for`](Self::set_available_for) cuts off a single one. Cloning an `InMemory`
+/// returns another handle to the same store.
 ///
 /// Fencing tokens start at 1 in every new store, so a database that remembers tokens from an
 /// earlier run rejects valid writes.

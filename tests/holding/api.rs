@@ -286,8 +286,9 @@ fn each_async_method_has_a_blocking_counterpart() {
     assert_eq!(
         Vec::from_iter(not_blocking.difference(&blocking)),
         [
-            // A blocking locker is converted from this method's result.
+            // A blocking locker is converted from the first one's result, and to the second one's argument.
             "InMemory::locker",
+            "InMemory::set_available_for",
             // A closure cannot be interrupted.
             "Lock::run",
             "LockGuard::run_until_lost",

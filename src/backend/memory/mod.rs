@@ -7,6 +7,8 @@ mod stored_key;
 mod tests;
 
 use std::future::ready;
+use std::ptr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -29,11 +31,20 @@ use crate::util::clock::Clock;
 
 pub(crate) use crate::backend::memory::faults::SimulatedFault;
 
-/// An in-memory store that any number of lockers can share.
+/// A connection to an in-memory store that any number of lockers can share.
 #[derive(Debug)]
 pub(crate) struct Memory {
     clock: Clock,
-    state: Mutex<MemoryState>,
+    state: Arc<Mutex<MemoryState>>,
+    /// Whether this connection's requests fail. Only accessed while `state` is locked.
+    is_cut_off: Arc<AtomicBool>,
+}
+
+/// The store's end of a locker's connection.
+#[derive(Debug)]
+struct Link {
+    listener: Weak<dyn PushListener>,
+    is_cut_off: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Default)]
@@ -42,7 +53,7 @@ struct MemoryState {
     faults: Faults,
     /// Every locker receives all notifications, and ignores those for keys and claims it doesn't
     /// know.
-    lockers: Vec<Weak<dyn PushListener>>,
+    lockers: Vec<Link>,
     /// Whether any key has ever been watched. Until then, acquires and releases skip notifying
     /// watchers.
     is_watched: bool,
@@ -52,7 +63,8 @@ impl Memory {
     pub(crate) fn new(clock: Clock) -> Self {
         Self {
             clock,
-            state: Mutex::default(),
+            state: Arc::default(),
+            is_cut_off: Arc::default(),
         }
     }
 
@@ -60,11 +72,36 @@ impl Memory {
         &self.clock
     }
 
-    /// Registers a locker to receive notifications.
-    pub(crate) fn add_locker(&self, locker: Weak<dyn PushListener>) {
-        let mut state = self.state.lock();
-        state.lockers.retain(|locker| locker.strong_count() > 0);
-        state.lockers.push(locker);
+    /// Registers a locker to receive notifications, and returns its own connection to the store.
+    pub(crate) fn add_locker(&self, listener: Weak<dyn PushListener>) -> Self {
+        let is_cut_off = Arc::default();
+        let lockers = &mut self.state.lock().lockers;
+        lockers.retain(|link| link.listener.strong_count() > 0);
+        lockers.push(Link {
+            listener,
+            is_cut_off: Arc::clone(&is_cut_off),
+        });
+        Self {
+            clock: self.clock.clone(),
+            state: Arc::clone(&self.state),
+            is_cut_off,
+        }
+    }
+
+    /// Starts or ends an outage for one locker. Returns `false` if it is not on this store.
+    pub(crate) fn set_cut_off(&self, locker: &dyn PushListener, is_cut_off: bool) -> bool {
+        let state = self.state.lock();
+        let mut links = state.lockers.iter();
+        let Some(link) = links.find(|link| ptr::addr_eq(link.listener.as_ptr(), locker)) else {
+            return false;
+        };
+        link.is_cut_off.store(is_cut_off, Ordering::Relaxed);
+        let is_reachable = !is_cut_off && !state.faults.is_outage;
+        drop(state);
+        if is_reachable {
+            locker.pushes_missed(None);
+        }
+        true
     }
 
     /// Makes the next `count` requests fail without being executed.
@@ -96,10 +133,18 @@ impl Memory {
         step: impl FnOnce(&mut KeyAccess<'_>) -> Result<T, Fault>,
     ) -> BackendFuture<'a, T> {
         let mut state = self.state.lock();
-        match state.faults.next() {
+        match self.next_fault(&mut state) {
             None => Box::pin(ready(self.with_key(state, key, step))),
             Some(fault) => Box::pin(fault.fail(timeout)),
         }
+    }
+
+    /// A request that never reaches the store leaves the injected faults to the other lockers.
+    fn next_fault(&self, state: &mut MemoryState) -> Option<SimulatedFault> {
+        if self.is_cut_off.load(Ordering::Relaxed) {
+            return Some(SimulatedFault::Fail);
+        }
+        state.faults.next()
     }
 
     /// Runs `step` on a key, unlocks `state`, and then notifies the lockers of any changes.
@@ -123,13 +168,15 @@ impl Memory {
         result
     }
 
-    /// Sends a notification to every locker, unless there is an outage.
+    /// Sends a notification to every locker that is not cut off, unless there is an outage.
     fn notify(&self, notification: impl Fn(&dyn PushListener)) {
         let state = self.state.lock();
         if state.faults.is_outage {
             return;
         }
-        let lockers: Vec<_> = state.lockers.iter().filter_map(Weak::upgrade).collect();
+        let links = state.lockers.iter();
+        let links = links.filter(|link| !link.is_cut_off.load(Ordering::Relaxed));
+        let lockers: Vec<_> = links.filter_map(|link| link.listener.upgrade()).collect();
         drop(state);
         for locker in &lockers {
             notification(&**locker);
@@ -307,7 +354,7 @@ impl Backend for Memory {
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {
         let mut state = self.state.lock();
-        match state.faults.next() {
+        match self.next_fault(&mut state) {
             None => Box::pin(ready(Ok(state.store.list(prefix, self.clock.now())))),
             Some(fault) => Box::pin(fault.fail(timeout)),
         }

@@ -1,6 +1,7 @@
 //! The in-memory store, which users run their own tests against.
 
 mod any_ttl;
+mod cut_off;
 mod faults;
 mod giving_back;
 mod handlers;

@@ -115,6 +115,25 @@ mod empty {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn every_caller_outlasts_a_loader_that_crashes() {
+        for seconds in [2, 29] {
+            LOAD_TIME.set(seconds * SECOND);
+            let (store, cache) = (InMemory::new(), Cache::default());
+            let loader = store.locker();
+            // A crashed loader never fills the shared cache.
+            tokio::spawn(get(loader.mutex(KEY), Cache::default()));
+            sleep(SECOND / 10).await;
+            let request = |_| tokio::spawn(get(store.locker().mutex(KEY), Arc::clone(&cache)));
+            let requests = join_all((0..30).map(request));
+            sleep((seconds - 1) * SECOND).await;
+            store.set_available_for(&loader, false);
+            for response in requests.await {
+                assert!(matches!(response, Ok(Ok(42))), "{seconds} s: {response:?}");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_load_in_progress_does_not_undo_an_invalidation() {
         let (store, cache) = (InMemory::new(), Cache::default());
         let [reader, writer] = [(); 2].map(|()| store.locker().mutex(KEY));

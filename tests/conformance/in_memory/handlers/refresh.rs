@@ -112,3 +112,13 @@ async fn callers_give_up_while_the_provider_hangs() {
     assert!(responses.iter().all(Result::is_err));
     assert!(start.elapsed() < 30 * SECOND); // 100 s without the `wait_limit`
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_outlasts_a_holder_that_crashes() {
+    let store = InMemory::new();
+    let crashed = store.locker();
+    let guard = crashed.mutex(KEY).lock().await.unwrap();
+    guard.extend(2 * TIMEOUT).await.unwrap();
+    store.set_available_for(&crashed, false);
+    assert_eq!(refresh_old(store.locker().mutex(KEY)).await.unwrap(), "new");
+}
