@@ -26,5 +26,6 @@ mod servers;
 mod slow_replies;
 mod suitability;
 mod switchover;
+mod taking_over;
 mod url_typos;
 mod urls;

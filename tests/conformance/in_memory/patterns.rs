@@ -14,6 +14,7 @@ fn the_tested_recipes_are_the_ones_in_the_guide() {
         include_str!("../../guide/serve_as_leader.rs"),
         include_str!("../../guide/lead.rs"),
         include_str!("../../guide/lead_and_renew.rs"),
+        include_str!("../../guide/take_over.rs"),
         include_str!("../../guide/fill_cache.rs"),
         include_str!("../../guide/revalidate.rs"),
         include_str!("../../guide/run_if_due.rs"),

@@ -90,6 +90,35 @@ mod streamed_response {
     }
 }
 
+mod taking_over {
+    use std::time::Duration;
+
+    use redlease::{Error, LockGuard, Locker};
+
+    use super::*;
+
+    include!("../../../guide/take_over.rs");
+
+    async fn generate(text: &mut String) {
+        use_resource(0).await;
+        text.push_str("whole");
+    }
+
+    async fn save(_text: String, _fencing_token: u64) {
+        use_resource(0).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn runs_never_overlap() {
+        for seed in SEEDS {
+            let handler = async |locker: Locker| answer(&locker, KEY).await;
+            for response in serve_impatient_clients(seed, handler).await {
+                assert!(response.is_ok(), "seed {seed}: {response:?}");
+            }
+        }
+    }
+}
+
 mod any_resource {
     use redlease::{Error, LockGuard, Locker};
     use tokio::task::JoinSet;
