@@ -30,9 +30,9 @@ async fn get(lock: Lock, cache: Cache) -> Outcome {
     task.await?
 }
 
-/// Call this after changing the origin, and do not cancel it.
+/// Call this after changing the origin, and again after an error. Do not cancel it.
 async fn invalidate(lock: Lock, cache: Cache) -> Result<(), redlease::Error> {
-    let _guard = lock.lock().await?; // or a load in progress would put the old value back
+    let guard = lock.lock().await; // or a load in progress would put the old value back
     cache.lock().await.take();
-    Ok(())
+    guard.map(drop)
 }

@@ -2,7 +2,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the token that replaces `expired`.
 async fn refresh(lock: Lock, tasks: TaskTracker, expired: String) -> Result<String, Box<dyn Error + Send + Sync>> {
-    let guard = lock.wait_limit(4 * TIMEOUT).lock().await?; // outlasts a crashed holder's lease
+    let guard = lock.wait_limit(4 * TIMEOUT).lock().await?; // must exceed the TTL plus the extension
     let task = tasks.spawn(async move {
         let current = load_token().await;
         if current != expired {

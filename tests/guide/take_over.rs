@@ -1,5 +1,5 @@
 /// Asks the holder to stop. The returned future completes when the next caller asks, or the watch fails.
-async fn take_over(locker: &Locker, name: &str) -> Result<(LockGuard, impl Future), Error> {
+async fn take_over(locker: &Locker, name: &str) -> Result<(LockGuard, impl Future + use<>), Error> {
     // Without handovers, each request has its own value.
     let stop = locker.mutex(format!("{name}:stop")).handover_for(Duration::ZERO);
     let request = stop.lock().await?;

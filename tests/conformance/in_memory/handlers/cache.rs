@@ -146,6 +146,16 @@ mod empty {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn an_invalidation_also_empties_the_cache_while_redis_is_down() {
+        let (store, cache) = (InMemory::new(), Cache::default());
+        let lock = store.locker().mutex(KEY);
+        get(lock.clone(), Arc::clone(&cache)).await.unwrap();
+        store.set_available(false);
+        invalidate(lock, Arc::clone(&cache)).await.unwrap_err();
+        assert_eq!(*cache.lock().await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_load_that_hangs_does_not_keep_the_lock() {
         let (lock, cache) = (InMemory::new().locker().mutex(KEY), Arc::default());
         let usual = LOAD_TIME.replace(3600 * SECOND);
