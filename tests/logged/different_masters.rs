@@ -22,8 +22,21 @@ fn lock_on_a_new_runtime(locker: &Locker, until: impl FnMut() -> bool) {
 
 #[test]
 fn a_new_connection_to_another_master_logs_a_warning() {
+    assert_a_warning_after_moving_to(&Server::start());
+}
+
+#[test]
+fn so_does_one_to_a_master_on_which_a_client_monitors_all_channels() {
+    let second = Server::start();
+    let mut monitor = second.client();
+    let mut monitor = monitor.as_pubsub();
+    monitor.psubscribe("*").unwrap();
+    assert_a_warning_after_moving_to(&second);
+}
+
+fn assert_a_warning_after_moving_to(second: &Server) {
     logs::capture();
-    let (first, second) = (Server::start(), Server::start());
+    let first = Server::start();
     let address = Proxy::in_front_of(first.port);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let locker = runtime.block_on(Locker::connect(address.url())).unwrap();

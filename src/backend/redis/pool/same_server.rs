@@ -77,7 +77,6 @@ impl Connections {
         }
     }
 
-    /// Only asks the channels, because the proxies in front of one database may each have a `run_id`.
     async fn compare_with_each(&self, newest: &Connection, deadline: Instant) -> Option<Others> {
         let all = self.all().into_iter();
         let others = all
@@ -85,7 +84,7 @@ impl Connections {
             .filter(|other| other.id() != newest.id() && is_comparable(other));
         let (mut compared, is_counted, role) = join3(
             join_all(others.map(async |other| {
-                let is_same = newest.reaches_channel_of(&other, deadline).await;
+                let is_same = newest.is_same_server(&other, deadline).await;
                 (other, is_same)
             })),
             newest.reaches_channel_of(newest, deadline),

@@ -93,11 +93,8 @@ impl Looks {
     }
 }
 
-/// An answer that has not been recorded yet.
-pub(crate) struct Look {
-    facts: Facts,
-    asked: std::time::Instant,
-}
+/// An answer that has not been recorded yet, and when it was requested.
+pub(crate) type Look = (Facts, std::time::Instant);
 
 impl Connection {
     pub(crate) fn facts(&self) -> Arc<Facts> {
@@ -132,8 +129,7 @@ impl Connection {
     /// Looks again. Concurrent callers share one look.
     pub(crate) async fn look_again(self: &Arc<Self>, deadline: Instant) -> Result<(), Fault> {
         let outcome = self.spawn_look(deadline);
-        let outcome = self.health.shared_outcome(outcome.wait(), deadline).await?;
-        outcome.clone()
+        (self.health.shared_outcome(outcome.wait(), deadline).await?).clone()
     }
 
     /// Starts a look, unless one is in flight. It has its own task, so that no caller depends on another
@@ -186,7 +182,7 @@ impl Connection {
                 _ => self.fill_in(&mut facts, deadline).await?,
             }
         }
-        Ok(Look { facts, asked })
+        Ok((facts, asked))
     }
 
     /// Asks in one more round trip for what `INFO` has left open.
@@ -215,7 +211,7 @@ impl Connection {
         Ok(Facts::parse(&info))
     }
 
-    pub(crate) fn record(&self, Look { facts, asked }: Look) {
+    pub(crate) fn record(&self, (facts, asked): Look) {
         self.warn_about(&facts);
         // A grant that finds the new answer must also find that it has to wait for a replica.
         let may_have_missed_failover = self.on_replicas_seen(&facts, asked);

@@ -16,7 +16,9 @@ impl Connection {
     /// nothing on `old`, whose server may have hung.
     pub(crate) async fn is_same_server(&self, old: &Self, deadline: Instant) -> Option<bool> {
         match self.facts().identity.compare(&old.facts().identity) {
-            Sameness::Proven(is_same) => Some(is_same),
+            Sameness::Proven(true) => Some(true),
+            // The proxies in front of one database may each report their own `run_id`.
+            Sameness::Proven(false) => self.reaches_channel_of(old, deadline).await.or(Some(false)),
             _ => self.reaches_channel_of(old, deadline).await,
         }
     }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::replicas::state::Answer;
 use crate::backend::redis::vetting::facts::Role;
+use crate::backend::redis::vetting::identity::Sameness;
 use crate::error::Fault;
 
 /// Whoever decides on failovers.
@@ -27,9 +28,13 @@ pub(crate) async fn ask_address(
     old: &Connection,
     deadline: Instant,
 ) -> Result<Answer, Fault> {
-    let is_same = match new.is_same_server(old, deadline).await {
-        None => new.has_same_hint(old, deadline).await,
-        proven => proven,
+    // A wrong yes could give a lock two holders, so no channel overrules two different `run_id`s here.
+    let is_same = match new.facts().identity.compare(&old.facts().identity) {
+        Sameness::Proven(is_same) => Some(is_same),
+        _ => match new.reaches_channel_of(old, deadline).await {
+            None => new.has_same_hint(old, deadline).await,
+            proven => proven,
+        },
     };
     let role = match new.facts().role.known().copied() {
         None => new.fetch_role(deadline).await?,
