@@ -76,13 +76,19 @@ async fn p13_a_connection_that_was_logged_out_is_replaced() {
         cmd("CONFIG").arg("RESETSTAT").exec(&mut admin).unwrap();
         // `force_release` starts with a `PING`, so it is the call that runs into the lost login.
         proxy.replace("PING", &["RESET"]);
-        let _ = lock.force_release().await;
-        proxy.replace("PING", &["PING"]);
-        let errors: String = cmd("INFO").arg("errorstats").query(&mut admin).unwrap();
-        assert!(
-            errors.contains("NOAUTH"),
-            "the test should have logged a connection out, causing NOAUTH: {errors}"
-        );
+        // So does a new RESP2 connection, which must not be logged out too.
+        let new_connections = proxy.accepted()..proxy.accepted() + 10;
+        (new_connections.clone()).for_each(|number| proxy.hold_connection(number));
+        let restore = async {
+            eventually("a connection is logged out, causing NOAUTH", || {
+                let errors = cmd("INFO").arg("errorstats").query::<String>(&mut admin);
+                errors.unwrap().contains("NOAUTH")
+            })
+            .await;
+            proxy.unblock_command("PING");
+            new_connections.for_each(|number| proxy.resume_connection(number));
+        };
+        let _ = tokio::join!(lock.force_release(), restore);
         let guard = lock
             .lock()
             .await
