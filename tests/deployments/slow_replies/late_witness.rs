@@ -20,6 +20,7 @@ async fn hold_each(link: &Proxy) -> Vec<LockGuard> {
 #[ignore = "extended: long real-time wait"]
 async fn p13_leases_survive_the_death_of_the_replica_on_a_slow_link() {
     let mut set = Replicated::start(1);
+    set.servers[0].until_confirming("ready");
     let link = Proxy::in_front_of(set.servers[0].port);
     let guards = hold_each(&link).await;
     set.servers[1].kill();
@@ -31,6 +32,7 @@ async fn p13_leases_survive_the_death_of_the_replica_on_a_slow_link() {
 #[ignore = "extended: long real-time wait"]
 async fn p1_a_late_witness_does_not_keep_a_lease_alive_on_the_old_master() {
     let set = Replicated::start(1);
+    set.servers[0].until_confirming("ready");
     let link = Proxy::in_front_of(set.servers[0].port);
     let guards = hold_each(&link).await;
     link.redirect_to(set.servers[1].port);
