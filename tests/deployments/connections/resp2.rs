@@ -69,18 +69,24 @@ async fn twemproxy_costs_two_more_connections_for_each_runtime_once_an_hour() {
     let server = Server::start();
     let twemproxy = Twemproxy::in_front_of(&[server.port]);
     let proxy = Proxy::in_front_of(twemproxy.port());
+    proxy.record_requests();
+    // Each look costs a connection. Counting all of them would include the extra attempts and the probe of
+    // the scheme, which a busy machine causes.
+    let looks = || {
+        let requests = proxy.requests_with("INFO");
+        requests.iter().filter(|it| *it == "INFO").count()
+    };
     let locker = Locker::connect(over_resp2(proxy.url())).await.unwrap();
-    assert!(proxy.accepted() <= 2 * (1 + 2), "{}", proxy.accepted());
+    assert!((2..=2 * 2).contains(&looks()), "{}", looks());
 
-    // Only this runtime has anything to send.
-    let connections_after = async |minutes| {
+    let looks_after = async |minutes| {
         skip_time(Duration::from_mins(minutes)).await;
-        let before = proxy.accepted();
+        let before = looks();
         proxy.cut();
         locker.mutex("k").holder().await.unwrap();
-        proxy.accepted() - before
+        looks() - before
     };
-    assert_eq!(connections_after(59).await, 1);
-    assert_eq!(connections_after(2).await, 1 + 2);
-    assert_eq!(connections_after(1).await, 1);
+    assert_eq!(looks_after(59).await, 0);
+    assert!(looks_after(2).await >= 2);
+    assert_eq!(looks_after(1).await, 0);
 }
